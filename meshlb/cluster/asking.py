@@ -1,7 +1,10 @@
-"""Collects the answers of members to this node's queries, and waits for them.
+"""Sends a query to all members, and collects their answers (scatter-gather).
 
-A `Survey` suits answers that are at hand, and an `Inquiry` those that need a check, such as a probe
-of a backend.
+There are two ways to do that:
+
+* `Survey` suits answers that a member can give immediately, from its handler of the query.
+* `Inquiry` suits answers that take time, such as the result of probing a backend. Each member
+  computes its answer in a task, and the query is repeated until that answer arrives.
 """
 
 import math
@@ -25,71 +28,89 @@ ANSWER_S_MAX: Final = 1.0
 
 FAULTS_BYTES_MAX: Final = 12_000
 FAULT_CHARACTERS_MAX: Final = 1_000
-"""Limits for the error messages about a configuration file, so that they fit a payload."""
+"""The size limits of all error messages about a configuration file, and of each, in a payload."""
 
 SILENT: Final = "it does not answer"
+"""The reason that operators are shown for a node that has not answered."""
 
 QUERIES_MAX: Final = 64
 """How many queries of an `Inquiry` a node works on at a time; it ignores others."""
 
 REPEAT_S: Final = 0.25
-"""How often a query is repeated: a node that is starting, or has lost its stream, misses it."""
+"""How often a query is repeated, as a node that is starting or reconnecting may miss it."""
 
 POLL_S: Final = 0.01
+"""How often `Inquiry.ask` checks whether all answers have arrived."""
 
 Q = TypeVar("Q")
+"""The type of a query."""
 A = TypeVar("A")
+"""The type of an answer."""
 
 
 def query_number() -> int:
-    """Return a random number, so that a late answer to this node's previous process is ignored."""
+    """Return an id for a new query.
+
+    It is random, so that a late answer to a query of this node's previous process is ignored.
+    """
     return random.getrandbits(62)
 
 
 def shortened(
     faults: Iterable[str], more: str = "… and more; `meshlb check` on that node lists all errors"
 ) -> tuple[str, ...]:
-    """Return as many of the faults as fit a payload, and `more` in place of the rest."""
-    kept: list[str] = []
-    room = FAULTS_BYTES_MAX
-    for fault in (each[:FAULT_CHARACTERS_MAX] for each in faults):
-        size = len(fault.encode(errors="replace")) + 8
-        if size > room:
-            return (*kept, more)
-        kept.append(fault)
-        room -= size
-    return tuple(kept)
+    """Return as many of the error messages as fit into a message's payload.
+
+    If some are left out, the text `more` is appended in their place.
+    """
+    fitting: list[str] = []
+    free_bytes = FAULTS_BYTES_MAX
+    for fault in (message[:FAULT_CHARACTERS_MAX] for message in faults):
+        size_bytes = len(fault.encode(errors="replace")) + 8
+        if size_bytes > free_bytes:
+            return (*fitting, more)
+        fitting.append(fault)
+        free_bytes -= size_bytes
+    return tuple(fitting)
 
 
 class Survey(Generic[A]):
-    """Collects answers: `open` maps the id of each pending query to its answers by node."""
+    """Collects the answers to this node's pending queries of one kind."""
 
     def __init__(self) -> None:
         self.open: dict[Hashable, dict[NodeName, A]] = {}
+        """The answers so far to each pending query, by query id and then by node."""
 
     @contextmanager
     def collecting(self, key: Hashable) -> Iterator[dict[NodeName, A]]:
-        """Open a query, and yield the map in which its answers arrive."""
+        """Register a pending query with the id `key`; yield the dict in which answers arrive."""
         try:
             yield self.open.setdefault(key, {})
         finally:
             del self.open[key]
 
     def answers_to(self, key: Hashable) -> dict[NodeName, A]:
-        """Return the map for the answers to a query; nobody reads it if they are late."""
+        """Return the dict in which to store an answer to the query with the id `key`.
+
+        If the query has ended, this is a throwaway dict, so a late answer is dropped.
+        """
         return self.open.get(key, {})
 
     async def ask(
         self, mesh: Mesh, topic: Topic[Q], numbered: Callable[[int], Q]
     ) -> dict[NodeName, A]:
-        """Broadcast a query that the other nodes answer before they acknowledge it."""
-        with self.collecting(number := query_number()) as answers:
-            await mesh.broadcasts.broadcast(topic, numbered(number), timeout_s=ANSWER_S_MAX)
+        """Broadcast a query, and return the answers by node; `numbered` builds it from its id.
+
+        The other nodes answer before they acknowledge the broadcast, so waiting for the
+        acknowledgements also waits for the answers.
+        """
+        with self.collecting(query_id := query_number()) as answers:
+            await mesh.broadcasts.broadcast(topic, numbered(query_id), timeout_s=ANSWER_S_MAX)
         return answers
 
 
 class Waiter:
-    """Waits for a condition that depends on other members."""
+    """Lets tasks wait, as on a condition variable, for something that depends on other members."""
 
     def __init__(self) -> None:
         self._woken = trio.Event()
@@ -102,9 +123,10 @@ class Waiter:
     async def until(
         self, is_done: Callable[[], bool], *, timeout_s: float = math.inf, poll_s: float = math.inf
     ) -> bool:
-        """Check `is_done` after each `wake` and each `poll_s`; return whether it held in time.
+        """Wait until `is_done()` is true; return False if `timeout_s` passes first.
 
-        This node's own delays do not use up `timeout_s`.
+        The condition is checked after each `wake`, and every `poll_s`. Time in which this process
+        itself is stalled does not count towards `timeout_s`.
         """
         with own_time.move_on_after(timeout_s):
             while True:
@@ -122,21 +144,23 @@ def unreachable_nodes(mesh: Mesh) -> dict[NodeName, str]:
     A dead member is among them, because it may be serving clients behind a partition.
     """
     known = {member.name for member in mesh.members()}
-    found = dict.fromkeys(mesh.membership.voters - known, "it has not been seen since the start")
+    unseen = dict.fromkeys(mesh.membership.voters - known, "it has not been seen since the start")
     reasons = {MemberState.SUSPECT: SILENT, MemberState.DEAD: "it is dead"}
-    return found | {m.name: reasons[m.state] for m in mesh.proxies() if m.state in reasons}
+    return unseen | {m.name: reasons[m.state] for m in mesh.proxies() if m.state in reasons}
 
 
 class InquiryResult(NamedTuple, Generic[A]):
-    """The nodes that answered, the `missing` ones with the reasons, and those too old to ask."""
+    """The outcome of `Inquiry.ask`."""
 
     answers: dict[NodeName, A]
     missing: dict[NodeName, str]
+    """The nodes that have not answered or are out of contact, with the reasons."""
     older: tuple[NodeName, ...]
+    """The nodes that were not asked because their release lacks the inquiry's feature."""
 
 
 class Inquiry(Generic[Q, A]):
-    """One kind of query, which each node answers by a check that begins when it is asked."""
+    """One kind of query, which each node answers by running an async check when it is asked."""
 
     def __init__(
         self,
@@ -151,10 +175,17 @@ class Inquiry(Generic[Q, A]):
         in_lockdown: bool = False,
         refusal: Callable[[], A] | None = None,
     ) -> None:
-        """Collect the queries of other members; `run` answers them with `check`.
+        """Queue the queries of other members; `run` answers them.
 
-        Only members with `feature` are asked. While stolen secrets are being replaced (lockdown),
-        this node asks nobody and answers with `refusal()`, unless `in_lockdown` is set.
+        Args:
+            name: the prefix of the names of the two topics on the wire.
+            query, answer: the types of the two messages.
+            check: computes this node's answer to a query.
+            feature: only members whose release has this feature are asked.
+            with_witnesses: whether to also ask members that only vote, and serve no clients.
+            in_lockdown: whether the inquiry is allowed while stolen secrets are being replaced.
+            refusal: builds this node's answer during such a lockdown, in which it also asks
+                nobody. Required unless `in_lockdown` is set.
         """
         assert in_lockdown == (refusal is None), f"{name}: give either `in_lockdown` or `refusal`"
         self._refusal = refusal
@@ -165,21 +196,25 @@ class Inquiry(Generic[Q, A]):
         self._survey = Survey[A]()
         self._query = PayloadCodec(query)
         self._answer = PayloadCodec(answer)
+        # The topics themselves pass during a lockdown, so that a refusal can be sent.
         self._query_topic = Topic(f"{name}-survey", tuple[int, Payload], in_lockdown=True)
         self._answer_topic = Topic(f"{name}-report", tuple[int, Payload], in_lockdown=True)
         self._checking: set[tuple[NodeName, int]] = set()
+        """The sender and the id of each query that is queued or being checked."""
         self._queue, self._queued = trio.open_memory_channel[tuple[NodeName, int, Q]](QUERIES_MAX)
         mesh.broadcasts.handle(self._query_topic, self._receive_query)
         mesh.broadcasts.handle(self._answer_topic, self._receive_answer)
 
     async def run(self) -> None:
-        """Answer until cancelled."""
+        """Answer the queries of other members, each in a task of its own, until cancelled."""
 
-        async def answer(sender: NodeName, number: int, query: Q) -> None:
+        async def answer(sender: NodeName, query_id: int, query: Q) -> None:
             with Contained("messages between members"):
-                found = self._answer.pack(await self._own_answer(query))
-                self._mesh.best_effort.post(self._answer_topic, (number, found), to=sender)
-            self._checking.remove((sender, number))
+                packed_answer = self._answer.pack(await self._own_answer(query))
+                self._mesh.best_effort.post(
+                    self._answer_topic, (query_id, packed_answer), to=sender
+                )
+            self._checking.remove((sender, query_id))
 
         async with trio.open_nursery() as nursery:
             while True:
@@ -188,40 +223,46 @@ class Inquiry(Generic[Q, A]):
     async def ask(
         self, query: Q, *, timeout_s: float, ignored: Collection[str] = ()
     ) -> InquiryResult[A]:
-        """Ask all nodes. Suspect, dead, older and `ignored` ones are left out."""
+        """Ask all nodes, including this one, and wait up to `timeout_s` for their answers.
+
+        A node is not asked if it is suspect or dead, lacks the feature, or is in `ignored`.
+        """
         mesh = self._mesh
-        older = tuple(self._mesh.lacking(self._feature))
+        too_old = tuple(self._mesh.lacking(self._feature))
 
-        def silent() -> set[NodeName]:
-            asked = mesh.proxies()
+        def unanswered() -> set[NodeName]:
+            candidates = mesh.proxies()
             if self._with_witnesses:
-                asked = tuple(m for m in mesh.members() if self._feature in m.versions.features)
-            alive = {m.name for m in asked if m.state is MemberState.ALIVE}
-            return alive.difference(answers, older)
+                candidates = tuple(
+                    m for m in mesh.members() if self._feature in m.versions.features
+                )
+            alive = {m.name for m in candidates if m.state is MemberState.ALIVE}
+            return alive.difference(answers, too_old)
 
-        async def send() -> None:
-            message = number, self._query.pack(query)
+        async def send_repeatedly() -> None:
+            message = query_id, self._query.pack(query)
             while self._refused() is None:
-                for name in silent().difference(ignored):
+                for name in unanswered().difference(ignored):
                     mesh.best_effort.post(self._query_topic, message, to=name)
                 await trio.sleep(REPEAT_S)
 
-        number = query_number()
-        with self._survey.collecting(number) as answers, own_time.move_on_after(timeout_s):
+        query_id = query_number()
+        with self._survey.collecting(query_id) as answers, own_time.move_on_after(timeout_s):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(send)
+                nursery.start_soon(send_repeatedly)
                 answers[mesh.name] = await self._own_answer(query)
-                await Waiter().until(lambda: silent().issubset(ignored), poll_s=POLL_S)
+                await Waiter().until(lambda: unanswered().issubset(ignored), poll_s=POLL_S)
                 nursery.cancel_scope.cancel()
-        missing = dict.fromkeys(silent(), SILENT) | unreachable_nodes(mesh)
+
+        missing = dict.fromkeys(unanswered(), SILENT) | unreachable_nodes(mesh)
         return InquiryResult(
             {name: answers[name] for name in sorted(answers)},
             {name: missing[name] for name in sorted(missing) if name not in answers},
-            older,
+            too_old,
         )
 
     def _refused(self) -> A | None:
-        """Return the refusal, if a lockdown forbids this inquiry now."""
+        """Return the refusal if a lockdown forbids this inquiry now; otherwise None."""
         if self._refusal and self._mesh.keys and self._mesh.keys.is_locked_down:
             return self._refusal()
         return None
@@ -230,14 +271,16 @@ class Inquiry(Generic[Q, A]):
         if (refusal := self._refused()) is not None:
             return refusal
         answer = await self._check(query)
+        # A lockdown may have begun during the check.
         return answer if (refusal := self._refused()) is None else refusal
 
     def _receive_query(self, sender: NodeName, message: tuple[int, Payload]) -> None:
-        number = message[0]
+        query_id = message[0]
         query = self._query.unpack(message[1])
-        if (sender, number) not in self._checking and len(self._checking) < QUERIES_MAX:
-            self._checking.add((sender, number))
-            self._queue.send_nowait((sender, number, query))
+        # The sender repeats its query until the answer arrives, so duplicates are dropped.
+        if (sender, query_id) not in self._checking and len(self._checking) < QUERIES_MAX:
+            self._checking.add((sender, query_id))
+            self._queue.send_nowait((sender, query_id, query))
 
     def _receive_answer(self, sender: NodeName, message: tuple[int, Payload]) -> None:
         self._survey.answers_to(message[0])[sender] = self._answer.unpack(message[1])

@@ -1,14 +1,14 @@
-"""Passes every event in a member to the part that handles it.
+"""Routes every event and message in a cluster member to the component that handles it.
 
-`Dispatcher` stands between the pure `Membership` and the outside. It carries out the effects that
-`Membership` returns, sorts the messages of each frame by the part of the member that handles them,
-and tells the pins which peers are connected. Nothing here waits or reads a clock. The membership
-stores nothing, so the effects of an event are carried out at once; `MembershipTimers` runs its
-timers in `meshlb.cluster.member_loop`.
+`Dispatcher` stands between `Membership`, the sans-I/O state machine of SWIM, and the outside. It
+carries out the effects that `Membership` returns, sorts the messages of each frame by the component
+that handles them, and notifies the stick table ("pins") of which peers are connected. Nothing here
+waits, and the clock is passed in. The membership stores nothing, so the effects of an event are
+carried out at once; `MembershipTimers` runs its timers in `meshlb.cluster.member_loop`.
 
 Frames arrive at `deliver`, datagrams at `receive_datagram`, and periodic work starts in `upkeep`.
-All effects of the membership (SWIM) go through `_perform`. A bug under `fatal` stops the node;
-under `Contained` it is only reported. Their argument names the part that has failed.
+All effects of the membership go through `_perform`. A bug under `fatal` stops the node; under
+`Contained` it is only reported. Their argument names the component that has failed.
 
 Spec: protocol/spec/membership.md, protocol/spec/replication.md.
 """
@@ -67,18 +67,24 @@ from meshlb.wire.values import ValuesMessage
 _log = structlog.get_logger("meshlb.cluster")
 
 OWN_VIEW: Final = frozenset({Refusal.NAME_TAKEN, Refusal.CLUSTER_FULL})
-"""Reasons to refuse a peer that come from this node's own view of the members. A node with such a
-view belongs to a cluster, so these refusals do not mean that it is excluded from one."""
+"""Reasons for which this node refuses a peer because of its own member list.
+
+A node with such a list belongs to a cluster, so these refusals do not mean that it is excluded from
+one.
+"""
 
 LAG_TOLD_S: Final = 0.01
 """Lag below this is the normal jitter of an event loop, and is not reported to the membership."""
 
 UPKEEP_OVERDUE_S: Final = 1.0
-"""After this long without `upkeep`, this process was suspended, and has not noticed yet."""
+"""The time without `upkeep` that shows a suspension which this process has not yet noticed."""
 
 
 class MembershipTimers(Machine[swim.Effect]):
-    """Runs the timers of the membership in the member's loop; its events bypass the loop."""
+    """Runs the timers of the membership in the `MemberLoop`.
+
+    Its other events bypass the loop, and are handled as they arrive.
+    """
 
     def __init__(
         self,
@@ -86,7 +92,7 @@ class MembershipTimers(Machine[swim.Effect]):
         loop: MemberLoop,
         perform: Callable[[Sequence[swim.Effect]], None],
     ) -> None:
-        """Join `loop`; `perform` carries out the effects of timers, and calls `update`."""
+        """Register with `loop`; `perform` has to carry out effects, and then call `update`."""
         self._membership = membership
         self._perform = perform
         self._lane = loop.add(self)
@@ -94,7 +100,7 @@ class MembershipTimers(Machine[swim.Effect]):
         self.update()
 
     def update(self) -> None:
-        """Look at the timers again, after the membership has handled an event."""
+        """Reschedule for the membership's next timer, which any event may have changed."""
         due = self._membership.next_deadline()
         self._due_at = math.inf if due is None else due
         self._lane.wake_only_at(self._due_at)
@@ -106,17 +112,26 @@ class MembershipTimers(Machine[swim.Effect]):
     def decide(
         self, now: float, late_s: float
     ) -> tuple[Sequence[swim.Effect], Sequence[swim.Effect]] | None:
-        """Handle the timers that are due."""
+        """Handle the timers that are due, and return their effects; None if no timer is due."""
         return ((), self._membership.handle_timer(now)) if self._due_at <= now else None
 
     def tell(self, effects: Sequence[swim.Effect], now: float) -> Sequence[swim.Effect]:
-        """Carry out the effects of timers."""
+        """Carry out the effects of timers; none of them is an answer to a client."""
         self._perform(effects)
         return ()
 
 
 class Dispatcher:
-    """Connects the parts of a member. Implements `meshlb.cluster.transport.links.LinkEvents`."""
+    """Connects the components of a member. Implements `meshlb.cluster.transport.links.LinkEvents`.
+
+    Attributes:
+        on_view: called after a member, or the view as a whole, has changed.
+        broadcasts, best_effort: messages to all members, with acknowledgements and without.
+        fitness: moves duties, such as floating addresses, away from degraded members.
+        override_gossip: spreads operators' overrides, such as the drain of a backend.
+        value_peers: reports members and their links to the replicated key-value store.
+        ended: the members whose process is known to have exited.
+    """
 
     on_view: Callable[[], None] = staticmethod(lambda: None)
 
@@ -151,9 +166,12 @@ class Dispatcher:
             overrides, broadcasts=self.broadcasts, on_news=on_override, send_to_all=self.send_to_all
         )
         self._counters, self._refusals = counters, refusals
-        self._join_attempts, self._may_be_more = join_attempts, False
+        self._join_attempts = join_attempts
+        self._may_be_more = False
+        """Whether DNS names in `join` may soon resolve to further seed addresses."""
         self._now, self._keys = now, keys
-        self._made_at, self._upkept_at = now(), -math.inf
+        self._made_at = now()
+        self._upkept_at = -math.inf
         self._syncing = TableSync(
             membership=membership,
             pins=pins,
@@ -178,8 +196,7 @@ class Dispatcher:
         self._renewal = LinkRekeying(me.name, keys)
         self.ended = EndedMembers()
         self.clusters: Callable[[], tuple[int, ...]] = lambda: ()
-        """Returns the ids of this member's cluster and its predecessors; empty if it may join any.
-        """
+        """A getter for the ids of this cluster and its predecessors; empty if it may join any."""
         self._is_leaving = False
 
     def _new_fitness(self, now: Callable[[], float]) -> Fitness:
@@ -195,11 +212,11 @@ class Dispatcher:
 
     @property
     def links(self) -> Links:
-        """The streams, which `begin` sets."""
+        """The TCP connections to peers; available once `begin` has been called."""
         assert self._links is not None
         return self._links
 
-    # Calls of the tasks, or of the simulator ---------------------------------------------
+    # Called by the member's tasks, or by the simulator -----------------------------------
 
     def begin(self, links: Links, loop: MemberLoop) -> None:
         """Start the timers of the membership, and talk to peers over `links` from now on."""
@@ -212,7 +229,7 @@ class Dispatcher:
         self._keys.begin(self._keys_changed, lambda: self.send_to_all(self._keys.state))
 
     def lagged(self, lag_s: float) -> None:
-        """Note that this process was late by `lag_s`, which is no other member's fault."""
+        """Note that this process ran `lag_s` late, so that no peer is blamed for the delay."""
         self.fitness.lagged(lag_s)
         if lag_s > LAG_TOLD_S:
             self._syncing.postpone(lag_s)
@@ -220,7 +237,7 @@ class Dispatcher:
 
     @property
     def is_settled(self) -> bool:
-        """Whether nothing depends on prompt calls of `upkeep` and `lagged`."""
+        """Whether nothing depends on prompt calls of `upkeep` and `lagged`, so they may be rare."""
         return self._syncing.is_complete and not (
             self._may_be_more
             or self._renewal.is_busy
@@ -229,11 +246,15 @@ class Dispatcher:
         )
 
     def upkeep(self) -> None:
-        """Check the sync state, keys, seeds, ties and fitness; called a few times a second."""
+        """Do the periodic work; called a few times a second.
+
+        That covers the seeds, the secrets, the initial sync, partial partitions and fitness.
+        """
         now = self._now()
         if self._upkept_at == -math.inf:  # Opening the stores may have taken seconds.
             self._syncing.postpone(now - self._made_at)
         self._upkept_at = now
+        # The wait for DNS to return further seeds is over.
         if self._may_be_more and not self._join_attempts.may_be_more(now):
             self._update_seeds()
         if self._keys.is_locked_down:
@@ -264,7 +285,10 @@ class Dispatcher:
 
     @fatal("the member loop")
     def voters_changed(self, now: VotersProven) -> None:
-        """Apply a change of the voters, or of those that are *proven*: present with their store."""
+        """Pass the current voters, and the proven ones among them, to the membership.
+
+        A voter is proven if it is present with the store that the list of voters names for it.
+        """
         self._perform(self._membership.set_voters(now.voters, now.proven, self._now()))
         self.value_peers.view_changed()
 
@@ -276,13 +300,17 @@ class Dispatcher:
 
     @fatal("the member loop")
     def set_resigned(self, *, has_resigned: bool) -> None:
-        """Ask the others to agree on pins without this node, or with it again."""
+        """Announce that this node resigns as a primary and backup of keys, or that it returns."""
         if has_resigned != self._membership.me.has_resigned and not self._is_witness:
             self._perform(self._membership.set_resigned(self._now(), has_resigned=has_resigned))
 
     @fatal("the member loop")
     def _review_ties(self) -> None:
-        """Stand aside or return if a tie calls for it; see `membership.ties`."""
+        """Handle a tie, in which two groups reach a third member but not each other.
+
+        In strict mode, a member of the losing group stands aside: it stops agreeing on pins, and
+        returns later. See `meshlb.core.membership.ties`.
+        """
         if effects := self._membership.review_ties(self.fitness.cut_peers(), self._now()):
             self._perform(effects)
         self.fitness.tie = self._membership.ties.tie
@@ -292,14 +320,18 @@ class Dispatcher:
         self._perform(self._membership.receive_tie_report(sender, report, self._now()))
 
     def _receive(self, event: swim.Event) -> None:
+        """Pass an event to the membership, and carry out its effects."""
         try:
             self._perform(self._membership.receive(event, self._now()))
-        except Exception as error:  # This does as `fatal`, without a further call for each probe.
+        except Exception as error:  # An inlined `fatal`, which saves a call for each probe.
             raise FatalError("the member loop") from error
 
     def _perform(self, effects: Sequence[swim.Effect]) -> None:
-        """Carry out effects. Losing some would split the views, so each caller is fatal."""
-        is_changed = False
+        """Carry out the effects of the membership.
+
+        If some were lost, the members' views would diverge. So call this under `fatal`.
+        """
+        has_view_changed = False
         for effect in effects:
             match effect:
                 case swim.SendDatagram():
@@ -315,12 +347,14 @@ class Dispatcher:
                     except Exception:
                         report_bug("cluster links")
                 case swim.MemberChanged(member, previous_state, reason):
-                    is_changed = True
+                    has_view_changed = True
                     self._member_changes.changed(member, previous_state, reason)
-                    if member.is_witness:  # Its stream may have opened before this was known.
+                    # A witness has no pins, but its link may have opened before it was known to be
+                    # one. Undo what `link_opened` has set up for exchanging pins.
+                    if member.is_witness:
                         self._synced_peers.closed(member.name, member.boot_id, are_synced=False)
                 case swim.ViewChanged(quorate=quorate):
-                    is_changed = True
+                    has_view_changed = True
                     reason = why_minority(self._membership)
                     self._member_changes.quorum_counted(is_quorate=quorate, reason=reason)
                     self._pins.on_event(effect)
@@ -330,11 +364,12 @@ class Dispatcher:
                         self._member_changes.dialled(address, self._membership.members())
                 case swim.PeerRefused(peer, reason):
                     self._contested(peer, reason)
-        if is_changed or self.value_peers.is_outdated:
+
+        if has_view_changed or self.value_peers.is_outdated:
             self.value_peers.view_changed()
         if self._timers is not None:
             self._timers.update()
-        if is_changed:
+        if has_view_changed:
             with Contained("fitness checks"):
                 self.fitness.view_changed()
             with Contained("rooms"):
@@ -346,9 +381,10 @@ class Dispatcher:
             link.flush()
 
     def _contested(self, peer: NodeName, reason: Refusal) -> None:
-        """End the link to `peer`, as two nodes have the same name or there are too many members.
+        """Handle a refusal because two nodes have the same name, or the cluster is full.
 
-        Either `peer` is the node that is refused, or this node is, and `peer` has said so.
+        If `peer` is the node that is refused, its link is closed. Otherwise `peer` has reported
+        that this node is refused, which is only counted and logged.
         """
         link = self.links.to(peer)
         if link is None:
@@ -366,11 +402,13 @@ class Dispatcher:
         self, sender: NodeName, boot_id: BootId, source: Address, messages: tuple[Message, ...]
     ) -> None:
         """Handle an authentic datagram."""
+        # Best-effort broadcasts (numbered `POSTED`) may arrive by UDP; they are not for SWIM.
         if Broadcast in map(type, messages):
             for message in messages:
                 if isinstance(message, Broadcast) and message.number == POSTED:
                     self.broadcasts.receive(sender, boot_id, message)
-            messages = tuple([each for each in messages if not isinstance(each, Broadcast)])
+            messages = tuple([other for other in messages if not isinstance(other, Broadcast)])
+        # Pings and acks that only test a network path are consumed by `fitness`.
         if messages and not self.fitness.takes_datagram(sender, source, messages):
             self._reachability.by_datagram(sender, messages)
             self._receive(swim.DatagramReceived(sender, source, messages, boot_id))
@@ -378,11 +416,12 @@ class Dispatcher:
     def admit(self, peer: Identity) -> Refusal | None:
         """Return why an authenticated peer may not have a link; None if it may."""
         if are_unrelated(self.clusters(), peer.clusters):
+            # The peer belongs to another cluster that has the same name.
             return Refusal.SEPARATE
         return self._membership.refusal(name=peer.name, boot_id=peer.boot_id, address=peer.address)
 
     def link_opened(self, link: Link) -> None:
-        """Send the peer of a new link all that it may not know; claims may use the link."""
+        """Notify all components of a new link, and send its peer all state that it may lack."""
         self.ended.opened(link.name)
         self._member_changes.linked(link.name)
         self._join_attempts.tried(link.dialled, link.peer.address)
@@ -391,8 +430,8 @@ class Dispatcher:
         if link.name in self._membership.ownership.other_side:  # This heals a partition.
             self._synced_peers.given_up(link.name)
             self._pins.on_member_returned(link.name)
-        # This comes before the membership is notified: a marker from an old stream must not be
-        # counted in the view that may follow.
+        # This comes before the membership is notified. A marker, by which a peer says that it has
+        # sent all its pins, must not count in the next view if it came on an old link.
         if self._exchange_pins(link.name):
             self._synced_peers.opened(link.name, link.peer.boot_id, am_synced=self.is_synced())
         self._receive(swim.StreamOpened(link.name))
@@ -426,7 +465,7 @@ class Dispatcher:
         self._check_sync()
 
     def outbox_low(self) -> None:
-        """Send messages that were held back, as a stream has room again."""
+        """Send messages that were held back, as the outbox of some link has space again."""
         self._pins.wake()
         self.best_effort.resume()
 
@@ -438,6 +477,7 @@ class Dispatcher:
     def dial_failed(self, address: Address, failure: DialFailure) -> None:
         """Note that no node was reached at `address`: nothing listens there, or it was too slow."""
         now = self._now()
+        # A time-out does not count as an attempt, since the slow side may be this node.
         if failure is not DialFailure.SILENT:
             self._join_attempts.tried(address)
             self._syncing.admitted(address)  # At least no node there refuses this one any more.
@@ -453,37 +493,45 @@ class Dispatcher:
         """Note that there is a node at `address`, and one of the two refuses the other."""
         self._join_attempts.tried(address)
         if refusal in (Refusal.SELF, Refusal.LINKED):
+            # The address leads to this node itself, or to a member that is connected already.
             self._membership.seed_met(address, self._now())
         elif is_peer_synced is not None or refusal not in OWN_VIEW:
+            # The peer has refused this node, or the two are incompatible. This node may then be
+            # excluded from an existing cluster, which can delay its initial sync.
             self._syncing.refused(address, refusal, is_peer_synced=is_peer_synced, now=self._now())
             if refusal is Refusal.NAME_TAKEN:
                 self._membership.name_is_taken(address)
         self._check_sync()
 
     def deliver(self, link: Link, messages: tuple[Message, ...]) -> None:
-        """Pass each message of a frame to the part of this member that handles it."""
+        """Pass each message of a frame to the component that handles it."""
         peer = link.name
         if self.links.to(peer) is not link or not link.is_open:
-            return
-        members, others, pins, values = sort_messages(messages)
-        is_alive = not members and self._membership.heard_on_stream(peer)
-        # Even a frame without SWIM messages shows that a suspected peer is alive.
-        if members or (not is_alive and self._signs.is_news(peer, self._now())):
-            self._reachability.by_stream(peer, link.peer.address, members, self._now())
-            self.fitness.heard(peer, Way.STREAM, members)
-            self._synced_peers.heard(peer, members)
-            self._receive(swim.StreamReceived(peer, members))
-            if link.dialled is not None and PushPull in map(type, members):
-                self._membership.seed_met(link.dialled, self._now())  # Only now is it a member.
-        if others:
-            self._receive_others(link, others)
-        if values:
-            self.value_peers.heard(link, values)
-        if pins and self._exchange_pins(peer):
-            self._pins.on_frame(peer, pins)
+            return  # The link has been replaced or closed.
+
+        swim_messages, control_messages, pin_messages, value_messages = sort_messages(messages)
+        # Even a frame without SWIM messages shows that its sender is alive. If the view says
+        # otherwise, the membership gets an event without messages, so that it can inform the peer.
+        is_known_alive = not swim_messages and self._membership.heard_on_stream(peer)
+        if swim_messages or (not is_known_alive and self._signs.is_news(peer, self._now())):
+            self._reachability.by_stream(peer, link.peer.address, swim_messages, self._now())
+            self.fitness.heard(peer, Way.STREAM, swim_messages)
+            self._synced_peers.heard(peer, swim_messages)
+            self._receive(swim.StreamReceived(peer, swim_messages))
+            # A dialled seed only counts as a member once its PushPull has arrived.
+            if link.dialled is not None and PushPull in map(type, swim_messages):
+                self._membership.seed_met(link.dialled, self._now())
+
+        if control_messages:
+            self._receive_others(link, control_messages)
+        if value_messages:
+            self.value_peers.heard(link, value_messages)
+        if pin_messages and self._exchange_pins(peer):
+            self._pins.on_frame(peer, pin_messages)
             self._check_sync()
 
     def _receive_others(self, link: Link, messages: Iterable[Message]) -> None:
+        """Handle the overrides, broadcasts and keyring reports among `messages`."""
         if not OVERRIDE_MESSAGES.isdisjoint(map(type, messages)):
             self.override_gossip.receive(link.name, messages)
         for message in messages:
@@ -495,20 +543,26 @@ class Dispatcher:
     # Synchronisation ---------------------------------------------------------------------
 
     def _check_sync(self) -> None:
-        """Advance the initial sync; after a suspension, wait until its time-outs are extended."""
+        """Advance the sync of the stick table, unless that is complete."""
         if self._syncing.is_complete:
             return
+        # If `upkeep` is overdue, this process was suspended. The sync then waits until its
+        # time-outs have been extended.
         if (now := self._now()) < self._upkept_at + UPKEEP_OVERDUE_S:
             self._syncing.consider({link.name for link in self.links.all()}, now)
 
     def is_synced(self, peer: Identity | None = None) -> bool:
-        """Return whether this node, or this run of `peer`, is live and in sync by the view."""
+        """Return whether the view lists a node as live and as having the whole stick table.
+
+        The node is `peer`, identified by its boot id, or this node if `peer` is None.
+        """
         boot_id = (peer or self._me).boot_id
         members = self._membership.members()
         return any(m.synced and m.is_live for m in members if m.boot_id == boot_id)
 
     @fatal("the member loop")
     def _synced(self, now: float) -> None:
+        """Start to serve, and announce that, now that this node has the whole stick table."""
         self._keys.serve()
         self._pins.catching_up.synced()
         if not self._is_witness:  # A witness has no pins on which others could rely.
@@ -518,6 +572,7 @@ class Dispatcher:
     # Secrets -----------------------------------------------------------------------------
 
     def _review_theft(self) -> None:
+        """Advance a lockdown: drop the stolen secrets, and then wait for their links to close."""
         if self._syncing.is_complete:  # Until then, this node may not know of all members.
             self._keys.end_theft(needed_by=members_with_secret(self._membership))
         self._keys.review_links({link.name: link.key_id for link in self.links.all()})
@@ -528,10 +583,10 @@ class Dispatcher:
 
     # Messages to the cluster -------------------------------------------------------------
 
-    def send_to_all(self, message: Message, but: NodeName | None = None) -> None:
-        """Send `message` on all streams except the one to `but`, without acknowledgements."""
+    def send_to_all(self, message: Message, excluded: NodeName | None = None) -> None:
+        """Send `message` on all streams except the one to `excluded`, without acknowledgements."""
         for link in self.links.all():
-            if link.name != but:
+            if link.name != excluded:
                 link.send(message)
                 link.flush()
 
@@ -548,20 +603,20 @@ class Dispatcher:
 
 
 SIGN_OF_LIFE_S: Final = 0.1
-"""How often `SignsOfLife` reports a peer: a tenth of the fastest profile's probe time-out."""
+"""How often `SignsOfLife` lets a report pass: a tenth of the fastest probe time-out."""
 
 
 class SignsOfLife:
-    """Limits how often the membership is told that a suspected peer is alive.
+    """Limits how often the membership is notified that a suspected peer is alive.
 
-    A busy stream proves that a thousand times a second; the membership is told ten times.
+    A busy link proves that a thousand times a second; the membership is notified ten times.
     """
 
     def __init__(self) -> None:
         self._told_at: dict[NodeName, float] = {}
 
     def is_news(self, peer: NodeName, now: float) -> bool:
-        """Return whether to tell the membership again that `peer` is alive, and note that."""
+        """Return whether to notify the membership of `peer` now; if so, start the next interval."""
         if now < self._told_at.get(peer, -math.inf) + SIGN_OF_LIFE_S:
             return False
         self._told_at[peer] = now
@@ -583,11 +638,11 @@ OPERATOR_MESSAGES: Final = OVERRIDE_MESSAGES | {Broadcast, BroadcastAck, Keyring
 SortedFrame = tuple[
     tuple[Message, ...], Sequence[Message], Sequence[PinsMessage], tuple[ValuesMessage, ...]
 ]
-"""The messages of one frame: for the membership, of operators, about pins, and about values."""
+"""The messages of one frame, in four groups: SWIM, `OPERATOR_MESSAGES`, pins, and values."""
 
 
 def sort_messages(messages: tuple[Any, ...]) -> SortedFrame:
-    """Sort the messages of a frame; most frames have messages for only one part."""
+    """Group the messages of a frame by component; most frames have messages for only one."""
     kinds = set(map(type, messages))
     if kinds <= PINS_MESSAGES:
         return (), (), messages, ()

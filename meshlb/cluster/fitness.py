@@ -1,19 +1,20 @@
 """Moves work away from members that are alive but sick.
 
-A node with a starved CPU still answers probes, but delays all that wait for it. So it gives up
-*duties*, such as being the primary of session keys. Each member reports the *readings* of its
-sensors, also about the network paths to its peers.
+A node with a starved CPU still answers SWIM's probes, but delays every node that waits for it. So
+it gives up duties, such as being the primary of session keys, or holding a floating address.
 
-`Fitness` reads the sensors, lets `meshlb.core.fitness` judge, and tells its watchers and the log
-when a duty moves. `ReportExchange` gets the reports to all members, even if a network link is bad.
-Nothing here waits, so the simulator runs it too.
+Each member publishes a report. It contains the readings of the member's sensors (local health
+checks, also of the network paths to its peers), the duties that the member offers to take over, and
+those that it has given up. From all reports, `meshlb.core.fitness.judge` blames each failing check
+on a member or on a path, and decides which duties this node gives up.
 
-Fitness is a hint: members may disagree for a moment, and no promise depends on it.
+* `Fitness` reads the sensors, runs the judge, and notifies its watchers and the log when a duty
+  moves. Its `tick` sends the pings that test paths, and calls `review`, which judges and publishes
+  the report.
+* `ReportExchange` gets the reports to all members, even if a network link is bad.
 
-A member's *report* has its readings, the duties that it *offers* to take over, and those that it
-has given up. The judge blames each failing check on a member or a path. In a
-*tie*, two sides reach a third member but not each other (see `meshlb.core.membership.ties`). `tick`
-sends the pings that test paths, and calls `review`, which judges and publishes the report.
+Fitness is a hint: members may disagree for a moment, and no guarantee depends on it. Nothing here
+waits, so the simulator runs it too.
 
 Spec: protocol/spec/fitness.md.
 """
@@ -50,8 +51,10 @@ from meshlb.wire.versions import Feature
 _log = structlog.get_logger("meshlb.cluster")
 
 ROUND_S: Final = 0.4
+"""The minimum interval between rounds of test pings: just under one tick of the node's timer."""
+
 REVIEW_S: Final = 0.85
-"""The minimum intervals of path tests (one tick) and of calls of `review` (two ticks)."""
+"""The minimum interval between routine calls of `review`: just under two ticks."""
 
 DRIFT_S: Final = 3.0
 """The least time between two reports that differ only in their numbers."""
@@ -60,17 +63,19 @@ RELAYS_MAX: Final = 3
 """The number of members that relay a report between two nodes that cannot reach each other."""
 
 SHORT_BYTES_MAX: Final = 160
-"""The size limit for a report's readings, and for its reasons, by UDP: large packets may be lost.
+"""The size limit of a report's readings, and of its reasons, when it is sent by UDP.
+
+Large packets may be lost on a bad path.
 """
 
 INHERITED_S: Final = 12.0
-"""How long the previous process's readings stay in the report, until the sensors have their own."""
+"""How long the previous process's readings stay in the report, while the sensors warm up."""
 
 JOINING_S: Final = 3.0
-"""How long after an upgrade a node keeps its offers and decisions, while the reports arrive."""
+"""How long after an upgrade a node keeps its offers and decisions, while peers' reports arrive."""
 
 PADDING: Final = Broadcast(POSTED, TopicName("padding"), Payload(bytes(1_190)))
-"""Pads a ping to test large packets; it leaves room for the longest node name."""
+"""A dummy message that pads a ping to test large packets; the longest node name still fits."""
 
 NO_REPORT: Final = Report()
 
@@ -92,7 +97,8 @@ class Fitness:
         zone_of: returns the zone of a member, or None while that is not known.
         only_reports: returns whether the operator wants this node to keep all its duties.
         moves: how often this process has given up each duty, or has taken it back.
-        tie: the two sides of a failed link, as the membership has found them.
+        tie: the two sides of a partial partition, which both reach a third member but not each
+            other (see `meshlb.core.membership.ties`).
     """
 
     def __init__(
@@ -109,18 +115,21 @@ class Fitness:
         self._exchange = ReportExchange(membership.me, transport)
         self._sensors: list[Sensor] = [self._peer_paths.readings, self._cpu_readings]
         self._offers: dict[Duty, Callable[[], bool]] = {MEMBER_DUTIES: lambda: membership.me.synced}
+        """For each duty, a function that returns whether this node could perform it now."""
         self._watchers: list[Callable[[], object]] = []
         self._given_up: dict[NodeName, Duty] = {}
         self.tie = NO_TIE
         self.moves = dict.fromkeys(Duty, 0)
         self._round_at = self._review_at = self._tested_at = self._inherited_at = -math.inf
         self._inherited = NO_REPORT
+        """The last report of the previous process, after an upgrade at `_inherited_at`."""
         self._lag_s = 0.0
+        """The greatest lag of the event loop since the last round of `tick`."""
         self._is_resting = False
         self.zone_of: Callable[[NodeName], str | None] = lambda member: None
         self.only_reports: Callable[[], bool] = lambda: False
 
-    # For the parts that have duties ------------------------------------------------------
+    # For the components that have duties -------------------------------------------------
 
     def add_sensor(self, sensor: Sensor) -> None:
         """Call `sensor` about once a second for all its present readings; it must be cheap."""
@@ -139,17 +148,21 @@ class Fitness:
         return self._given_up.get(member, NO_DUTY)
 
     def is_serving(self, member: NodeName) -> bool:
-        """Return whether a member is ready, and fails no check that leads its clients away."""
+        """Return whether a member is ready for clients, and fails no check that sends them away."""
         report = self._exchange.reports.get(member, NO_REPORT)
         if Duty.DNS not in report.offered or report.given_up & ENTRY_DUTIES:
             return False
         return not any(
-            Duty.ADDRESS in each.costs for each in self._judge.blame.failing_checks[member]
+            Duty.ADDRESS in diagnosis.costs
+            for diagnosis in self._judge.blame.failing_checks[member]
         )
 
     def failing_elsewhere(self, check: Check) -> Collection[str]:
-        """Return the subjects that fail `check` elsewhere; sensors report these even if healthy."""
-        return {each.subject for each in self._failures_elsewhere() if each.check is check}
+        """Return the subjects, such as pools or backends, that fail `check` at other members.
+
+        Sensors report on these even if they are healthy here, so that the judge can compare.
+        """
+        return {reading.subject for reading in self._failures_elsewhere() if reading.check is check}
 
     def diagnoses(self) -> list[Diagnosis]:
         """Return the failing checks of all live members."""
@@ -158,21 +171,26 @@ class Fitness:
     def strained(self) -> set[NodeName]:
         """Return the members that are slow, out of descriptors, or fail a check that most pass."""
         return {
-            each.members[0]
-            for each in self._judge.diagnoses
-            if len(each.members) == 1
-            if Duty.SLOTS in each.costs
-            or each.check is Check.DESCRIPTORS
-            or (RULES[each.check].needs_demand and self.is_rare(each.check, each.subject))
+            diagnosis.members[0]
+            for diagnosis in self._judge.diagnoses
+            if len(diagnosis.members)
+            == 1  # A diagnosis with two members blames the path between them.
+            if Duty.SLOTS in diagnosis.costs
+            or diagnosis.check is Check.DESCRIPTORS
+            or (
+                RULES[diagnosis.check].needs_demand
+                and self.is_rare(diagnosis.check, diagnosis.subject)
+            )
         }
 
     def is_rare(self, check: Check, subject: str) -> bool:
-        """Return whether fewer than half of the members that serve clients fail this check."""
-        sick = sum(each[1:3] == (check, subject) for each in self._judge.diagnoses)
-        return 0 < 2 * sick < sum(not each.is_witness for each in self._live.values())
+        """Return whether some, but fewer than half, of the members serving clients fail a check."""
+        # Items 1 and 2 of a diagnosis are its check and its subject.
+        failing_count = sum(each[1:3] == (check, subject) for each in self._judge.diagnoses)
+        return 0 < 2 * failing_count < sum(not each.is_witness for each in self._live.values())
 
     def own_failing_checks(self) -> list[Diagnosis]:
-        """Return the latest failing checks of this node, lasting or not."""
+        """Return the latest failing checks of this node, even those too recent to cost a duty."""
         return self._judge.blame.failing_checks.get(self._name, [])
 
     def own_reasons(self) -> tuple[Diagnosis, ...]:
@@ -180,65 +198,96 @@ class Fitness:
         return self._judge.reasons
 
     def review(self) -> None:
-        """Read the sensors and judge now, ahead of the next tick."""
+        """Read the sensors, judge, and publish the report now, without waiting for a tick."""
         if self._is_resting:
             return
         now = self._now()
         judge = self._judge
         self._review_at = now + REVIEW_S
-        is_joining = now < self._inherited_at + JOINING_S
-        if is_joining and not (self._membership.me.synced or self._membership.me.is_witness):
+
+        # After an upgrade, the previous process's offers and decisions stand until the peers'
+        # reports have had time to arrive. That time only starts once this node is in sync.
+        is_just_upgraded = now < self._inherited_at + JOINING_S
+        if is_just_upgraded and not (self._membership.me.synced or self._membership.me.is_witness):
             self._inherited_at = now
-        own = self._own_report(now, self._inherited.offered if is_joining else NO_DUTY)
+
+        own_report = self._own_report(now, self._inherited.offered if is_just_upgraded else NO_DUTY)
         reports = {name: self._exchange.reports.get(name, NO_REPORT) for name in self._live}
-        reports[self._name] = own
+        reports[self._name] = own_report
         if self.tie.losers:
             self._disregard_tie(reports)
         judge.review(
-            self._live, reports, now, may_decide=not is_joining, only_reports=self.only_reports()
+            self._live,
+            reports,
+            now,
+            may_decide=not is_just_upgraded,
+            only_reports=self.only_reports(),
         )
-        own = Report(own.offered, judge.given_up, own.readings, judge.reasons, own.load)
-        self._exchange.publish(own, self._live, now)
-        if own.load is not None or self._peer_paths.is_busy:
+
+        own_report = Report(
+            own_report.offered, judge.given_up, own_report.readings, judge.reasons, own_report.load
+        )
+        self._exchange.publish(own_report, self._live, now)
+        # A report only has a load while some member fails a check of a path, or one that load can
+        # cause. Then, or while paths are being tested, TCP may not deliver the report.
+        if own_report.load is not None or self._peer_paths.is_busy:
             self._peer_paths.leave_to_others(judge.blame.known_without(self._name))
             self._exchange.bypass(self._live, self._peer_paths.tests, now)
         if judge.given_up != self.given_up(self._name):
             self._follow_reports()
 
     def _disregard_tie(self, reports: dict[NodeName, Report]) -> None:
-        """Blame neither side of a tie for its link; leave no duty to members that stand aside."""
-        ends = self.tie.winners | self.tie.losers
-        cuts = (Check.LINE_CUT, Check.NO_STREAM)
-        for name in ends & reports.keys():
+        """Edit `reports` so that neither side of a tie is blamed for the link between the two.
+
+        A member that stands aside, because its side has lost the tie, is treated as offering no
+        duty, unless this node stands aside too.
+        """
+        tied_members = self.tie.winners | self.tie.losers
+        link_down_checks = (Check.LINE_CUT, Check.NO_STREAM)
+        for name in tied_members & reports.keys():
             report = reports[name]
-            others = (it for it in report.readings if it.check not in cuts or it.member not in ends)
+            other_readings = (
+                reading
+                for reading in report.readings
+                if reading.check not in link_down_checks or reading.member not in tied_members
+            )
             has_lost = self._live[name].stands_aside and not self._membership.me.stands_aside
             offered = NO_DUTY if has_lost else report.offered
-            reports[name] = report._replace(offered=offered, readings=tuple(others))
-        reasons = tuple(each for each in self._judge.reasons if each.check not in cuts)
-        if self._name in ends and reasons != self._judge.reasons:
+            reports[name] = report._replace(offered=offered, readings=tuple(other_readings))
+
+        # Also drop such checks from the reasons for which this node has already given up duties.
+        reasons = tuple(
+            reason for reason in self._judge.reasons if reason.check not in link_down_checks
+        )
+        if self._name in tied_members and reasons != self._judge.reasons:
             self._judge.restore(Report(reasons=reasons), self._judge.timers())
 
     def _own_report(self, now: float, offered: Duty) -> Report:
-        """Build a report of failing readings, and of healthy ones whose check fails at a peer."""
+        """Build a report of failing readings, and of healthy ones whose check fails at a peer.
+
+        It offers the duties in `offered`, and all that this node is able to perform now.
+        """
         for duty, is_able in self._offers.items():
             if is_able():
                 offered |= duty
-        found = [reading for sensor in self._sensors for reading in sensor()]
+
+        readings = [reading for sensor in self._sensors for reading in sensor()]
         if now < self._inherited_at + INHERITED_S:
-            found[:0] = self._inherited.readings
+            readings[:0] = self._inherited.readings
         failing_elsewhere = {(each.check, each.subject) for each in self._failures_elsewhere()}
-        found = [
+        readings = [
             each
-            for each in found
+            for each in readings
             if each.is_failing or (each.check, each.subject) in failing_elsewhere
         ]
-        if not (found or failing_elsewhere):
+        if not (readings or failing_elsewhere):
             return Report(offered)
-        checks = {check for check, _ in failing_elsewhere} | {each.check for each in found}
+
+        # The judge compares the members' lags for the checks that load can affect.
+        checks = {check for check, _ in failing_elsewhere} | {each.check for each in readings}
         lag_ms = round(1_000 * self._meter.lag_s)
         load = Load(lag_ms=lag_ms) if any(map(depends_on_load, checks)) else None
-        return Report(offered, readings=bounded(found), load=load)
+        return Report(offered, readings=bounded(readings), load=load)
 
     def _failures_elsewhere(self) -> list[Reading]:
         return [
@@ -254,11 +303,15 @@ class Fitness:
         return [Reading(self._name, Check.CPU, amount=round(1_000 * self._meter.lag_s))]
 
     def _is_far(self, member: Member) -> bool:
+        """Return whether a long round trip is normal: one end is a witness, or zones differ."""
         has_witness = member.is_witness or self._membership.me.is_witness
         return has_witness or (self.zone_of(member.name) or "") != (self.zone_of(self._name) or "")
 
     def _follow_reports(self, *, is_news: bool = True) -> None:
-        """Bring `given_up` up to date, and tell the log and the watchers of any change."""
+        """Update `given_up` from the reports, and notify the watchers of any change.
+
+        The change is also logged and counted if `is_news` is true.
+        """
         reports = self._exchange.reports
         before = self._given_up
         self._given_up = {
@@ -268,23 +321,30 @@ class Fitness:
         }
         if self._given_up == before:
             return
-        for name in self._live if is_news else ():
-            old = before.get(name, NO_DUTY)
-            new = self.given_up(name)
-            for duty in old ^ new if name == self._name else ():
-                self.moves[duty] += 1
-            if lost := new & ~old:
-                why = [f"{r.check} {r.subject}".strip() for r in reports[name].reasons]
-                reason = ", ".join(why)
-                _log.warning("node gave up duties", member=name, duties=_named(lost), reason=reason)
-            if regained := old & ~new:
-                _log.info("node took duties back", member=name, duties=_named(regained))
+
+        if is_news:
+            for name in self._live:
+                given_up_before = before.get(name, NO_DUTY)
+                given_up_now = self.given_up(name)
+                if name == self._name:
+                    for duty in given_up_before ^ given_up_now:
+                        self.moves[duty] += 1
+                if lost := given_up_now & ~given_up_before:
+                    failing_checks = [
+                        f"{r.check} {r.subject}".strip() for r in reports[name].reasons
+                    ]
+                    reason = ", ".join(failing_checks)
+                    _log.warning(
+                        "node gave up duties", member=name, duties=_named(lost), reason=reason
+                    )
+                if regained := given_up_before & ~given_up_now:
+                    _log.info("node took duties back", member=name, duties=_named(regained))
         call_each("fitness checks", self._watchers)
 
     # For the dispatcher ------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Do what is due; call it at least twice a second."""
+        """Send the test pings, and call `review`, when due; call this at least twice a second."""
         if (now := self._now()) < self._round_at or self._is_resting:
             return
         self._round_at = now + ROUND_S
@@ -312,20 +372,20 @@ class Fitness:
 
     @property
     def is_tested(self) -> bool:
-        """Whether a path of this node is being tested.
+        """Whether a network path of this node is being tested, by this node or by a peer.
 
-        Its lag is then measured more often, as regular stalls can fall between regular ticks.
+        This node's lag is then measured more often, as periodic stalls can fall between its ticks.
         """
         return bool(self._peer_paths.tests) or self._round_at < self._tested_at + DRIFT_S
 
     def sent(self, peer: NodeName, way: Way, messages: Iterable[Message]) -> None:
-        """Time the pings among the membership's `messages`."""
+        """Start timing the pings among the `messages` that the membership has sent to `peer`."""
         for message in messages:
             if type(message) is Ping:
                 self._peer_paths.pinged(peer, way, message.seq, self._now())
 
     def heard(self, peer: NodeName, way: Way, messages: Iterable[Message]) -> None:
-        """Note the answers to pings among `messages`."""
+        """Note the acks among `messages`, and whether `peer` is testing its path to this node."""
         for message in messages:
             if type(message) is Ack:
                 self._peer_paths.answered(peer, way, message.seq, self._now())
@@ -335,7 +395,10 @@ class Fitness:
     def takes_datagram(
         self, peer: NodeName, source: Address, messages: tuple[Message, ...]
     ) -> bool:
-        """Note a datagram; return whether it only tests a path, and is not for the membership."""
+        """Handle a datagram; return True if it only tests a path, and is not for the membership.
+
+        Such a test is a single ping or ack with a sequence number from `FIRST_TEST_PING` up.
+        """
         self.heard(peer, Way.DATAGRAM, messages)
         first = messages[0]
         if len(messages) > 1 or not isinstance(first, Ping | Ack) or first.seq < FIRST_TEST_PING:
@@ -345,15 +408,20 @@ class Fitness:
         return True
 
     def view_changed(self) -> None:
-        """Follow the membership; if a fitter node is gone, its duties return with the next tick."""
+        """Update the live members, and send this node's report to new or restarted ones.
+
+        The next tick judges again, so that this node takes duties back if a fitter node is gone.
+        """
         members = self._membership.members()
         peers = {each.name: each for each in members[1:] if each.is_live}
-        arrived = [it for name, it in peers.items() if not _is_same(it, self._live.get(name))]
+        new_peers = [
+            peer for name, peer in peers.items() if not _is_same(peer, self._live.get(name))
+        ]
         self._live = {self._name: members[0], **peers}
         self._review_at = -math.inf
         self._peer_paths.set_peers(peers)
         self._exchange.keep_only(members)
-        for member in arrived:
+        for member in new_peers:
             self._exchange.greet(member)
         self._follow_reports()
 
@@ -362,40 +430,47 @@ class Fitness:
         if peer in self._live:
             self._exchange.greet(self._live[peer])
 
-    def receive(self, _sender: NodeName, posting: WireReport) -> None:
-        """Keep a report, which its author or a relay has sent."""
-        if self._exchange.keep(posting):
+    def receive(self, _sender: NodeName, wire_report: WireReport) -> None:
+        """Store a report from its author or a relay, and judge again at the next tick."""
+        if self._exchange.keep(wire_report):
             self._review_at = -math.inf
+            # The reports that arrive right after an upgrade are only new to this process.
             self._follow_reports(is_news=self._now() >= self._inherited_at + JOINING_S)
 
     # Upgrades ----------------------------------------------------------------------------
 
     def freeze_for_upgrade(self) -> None:
-        """Keep the report as it is: this node pauses only until another process takes over."""
+        """Keep the report unchanged from now on, as this process is about to stop or hand over."""
         self._is_resting = True
 
     def pack(self) -> dict[str, Any]:
-        """Return what the next process needs to continue."""
+        """Return the state that the next process needs after an upgrade; see `restore`."""
         now = self._now()
-        usual = self._peer_paths.usual
+        baselines = self._peer_paths.usual
         return {
             "report": FITNESS.pack(self._exchange.own),
             "timers": self._judge.timers(),
+            # For each peer: the usual round trip, its age, and the time since a large datagram
+            # passed.
             "lines": [
-                (name, trip_s, now - at, now - large) for name, (trip_s, at, large) in usual.items()
+                (name, round_trip_s, now - seen_at, now - large_at)
+                for name, (round_trip_s, seen_at, large_at) in baselines.items()
             ],
             "load": (0.0, 0.0, 0.0),  # Releases up to 0.5.0 need it.
         }
 
     def restore(self, packed: Mapping[str, Any] | None) -> None:
-        """Continue from `pack`; a new start and releases up to 0.4.1 leave nothing."""
+        """Continue from the state that the previous process has returned from `pack`.
+
+        `packed` is None after a fresh start, and after an upgrade from a release up to 0.4.1.
+        """
         if packed is None:
             return
         self._inherited_at = now = self._now()
         self._inherited = report = FITNESS.unpack(packed["report"]).report()
         self._judge.restore(report, packed["timers"])
-        for name, trip_s, age_s, large_age_s in packed["lines"]:
-            self._peer_paths.usual[name] = UsualPath(trip_s, now - age_s, now - large_age_s)
+        for name, round_trip_s, age_s, large_age_s in packed["lines"]:
+            self._peer_paths.usual[name] = UsualPath(round_trip_s, now - age_s, now - large_age_s)
         self._exchange.publish(report, self._live, now)
         self._follow_reports(is_news=False)
 
@@ -409,16 +484,23 @@ def _is_same(member: Member, known: Member | None) -> bool:
 
 
 class ReportExchange:
-    """The latest report of each member, including this node.
+    """Stores the latest report of each member, including this node, and sends this node's.
 
-    Unlike those of `meshlb.cluster.reports`, they have to arrive when streams do not work.
+    Unlike the reports of `meshlb.cluster.reports`, these have to arrive even when TCP does not
+    work.
+
+    Attributes:
+        own: this node's latest report, in its wire format.
+        reports: the latest report of each member.
     """
 
     def __init__(self, me: Member, transport: Transport) -> None:
         self._transport = transport
         self._sent_at = -math.inf
         self._authors: dict[NodeName, Member] = {}
+        """The other members whose release sends and understands reports."""
         self._postings: dict[NodeName, WireReport] = {}
+        """The peers' reports as they have arrived, for comparing and relaying them."""
         self.own = WireReport(me.name, me.boot_id, 0, *NO_REPORT)
         self.reports = {me.name: NO_REPORT}
 
@@ -428,28 +510,36 @@ class ReportExchange:
         for name in self._postings.keys() - self._authors.keys():
             del self._postings[name], self.reports[name]
 
-    def keep(self, posting: WireReport) -> bool:
-        """Keep `posting` if it is news from its author's present process; return whether it is."""
-        author = self._authors.get(posting.author)
-        known = self._postings.get(posting.author)
-        if author is None or author.boot_id != posting.boot_id:
+    def keep(self, wire_report: WireReport) -> bool:
+        """Store a peer's report, and return True.
+
+        Return False if it is not newer than the stored one, or not from the peer's current process.
+        """
+        author = self._authors.get(wire_report.author)
+        known = self._postings.get(wire_report.author)
+        if author is None or author.boot_id != wire_report.boot_id:
             return False
-        if known is not None and not posting.replaces(known):
+        if known is not None and not wire_report.replaces(known):
             return False
-        self._postings[author.name], self.reports[author.name] = posting, posting.report()
+        self._postings[author.name] = wire_report
+        self.reports[author.name] = wire_report.report()
         return True
 
     def publish(self, report: Report, live: Collection[NodeName], now: float) -> None:
         """Send this node's report to all members if it has changed enough."""
         me = self.own.author
-        sent = self.reports[self.own.author]
-        if report == sent or (
-            report.urgent_parts() == sent.urgent_parts()
-            and (now < self._sent_at + DRIFT_S or not report.has_drifted_from(sent))
+        last_sent = self.reports[self.own.author]
+        # A change of only numbers or details is sent if it is large, and at most every `DRIFT_S`.
+        if report == last_sent or (
+            report.urgent_parts() == last_sent.urgent_parts()
+            and (now < self._sent_at + DRIFT_S or not report.has_drifted_from(last_sent))
         ):
             return
+
         self.own = WireReport(me, self.own.boot_id, self.own.serial + 1, *report)
-        self.reports[me], self._sent_at, messages = report, now, _posted(self.own)
+        self.reports[me] = report
+        self._sent_at = now
+        messages = _posted(self.own)
         for name in self._authors:
             if name in live:
                 self._transport.stream(name, messages)
@@ -462,22 +552,30 @@ class ReportExchange:
     def bypass(
         self, live: Collection[NodeName], under_test: Collection[NodeName], now: float
     ) -> None:
-        """Repeat this node's report by UDP where TCP may fail; relay reports of cut-off peers."""
+        """Repeat this node's report by UDP where TCP may fail, and relay reports of cut-off peers.
+
+        `under_test` are the peers whose paths this node is testing.
+        """
         me = self.own.author
-        short = _posted(self.own.shortened(SHORT_BYTES_MAX))
+        short_report = _posted(self.own.shortened(SHORT_BYTES_MAX))
         peers = [name for name in self._authors if name in live]
-        is_for_all = bool(under_test and self.own.given_up) and now < self._sent_at + DRIFT_S
+        # If it tests paths and has given up duties, this node sends a new report to all by UDP.
+        sends_to_all = bool(under_test and self.own.given_up) and now < self._sent_at + DRIFT_S
         for name in peers:
             readings = self.reports.get(name, NO_REPORT).readings
-            is_under_test = name in under_test or any(each.member == me for each in readings)
-            if is_for_all or is_under_test or not self._transport.is_linked(name):
-                self._transport.datagram(self._authors[name].address, short)
-            cut = {each.member for each in readings if each.check is Check.LINE_CUT}
+            # The path is also in doubt if the peer's report has a reading about this node.
+            is_under_test = name in under_test or any(reading.member == me for reading in readings)
+            if sends_to_all or is_under_test or not self._transport.is_linked(name):
+                self._transport.datagram(self._authors[name].address, short_report)
+
+            unreachable = {
+                reading.member for reading in readings if reading.check is Check.LINE_CUT
+            }
             # Of the members that `name` still reaches, the first few by name relay its report.
-            if cut and me in sorted({me, *peers} - cut - {name})[:RELAYS_MAX]:
-                for other in sorted(cut.intersection(peers) - {name}):
+            if unreachable and me in sorted({me, *peers} - unreachable - {name})[:RELAYS_MAX]:
+                for other in sorted(unreachable.intersection(peers) - {name}):
                     self._transport.stream(other, _posted(self._postings[name]))
 
 
-def _posted(posting: WireReport) -> tuple[Message, ...]:
-    return (Broadcast(POSTED, FITNESS.name, FITNESS.pack(posting)),)
+def _posted(wire_report: WireReport) -> tuple[Message, ...]:
+    return (Broadcast(POSTED, FITNESS.name, FITNESS.pack(wire_report)),)

@@ -1,18 +1,19 @@
 """Runs a member's state machines, and sends no result before it is stored.
 
-Membership, pins and values are each a `Machine`. A machine works in *rounds*, and returns
-*effects*: messages to peers and answers to clients. Consistency relies on this order:
+Membership, pins (the stick table) and values (the replicated key-value store) are each a `Machine`.
+A machine works in rounds, and each round returns effects: messages to peers and answers to clients.
+As with group commit in a database, consistency relies on this order:
 
-1. *Hear.* A machine takes events at any time, and wakes its `Lane`. The round starts once the
-   reactor has handled the present batch, or at the machine's deadline.
-2. *Decide.* The machine turns what it has heard, and the timers that are due, into effects.
-3. *Commit.* Effects wait until the store has everything that led to them. So whatever a peer or a
-   client was told survives a SIGKILL. If the machine asks for a flush, they wait for that too,
-   while rounds continue; the next commit takes everything that was decided meanwhile.
-4. *Tell.* Peers get their messages, and then clients get their answers.
+1. Receive. A machine accepts events at any time, and wakes its `Lane`. The round starts once the
+   reactor has handled its current batch of socket events, or at the machine's deadline.
+2. Decide. The machine turns the received events, and the timers that are due, into effects.
+3. Commit. Effects wait until the store has everything that led to them. So whatever was sent to a
+   peer or a client survives a SIGKILL. If the machine asks for a flush to disk, they wait for that
+   too, while rounds continue; the next commit takes everything that was decided meanwhile.
+4. Send. Peers get their messages, and then clients get their answers.
 
-The busier a node is, the more events share one commit and one frame to each peer. Each machine has
-a lane of its own, so a flush of values delays neither pins nor the timers of the membership.
+The busier a node is, the more events share one commit and one frame to each peer. Each machine is
+scheduled separately, so a flush of values delays neither pins nor the timers of the membership.
 
 `MemberLoop` neither waits nor reads a clock of its own: `RealTimeLoop` runs it in a node, and the
 simulators run it in virtual time.
@@ -33,7 +34,7 @@ from meshlb.net.containment import fatal
 from meshlb.net.reactor import Reactor
 
 E = TypeVar("E")
-"""The effects of a machine."""
+"""The type of a machine's effects: its messages to peers and its answers to clients."""
 
 
 class Commit(enum.Enum):
@@ -50,13 +51,16 @@ DONE, FLUSHING, FAILED = Commit
 
 
 class Machine(ABC, Generic[E]):
-    """A state machine with its store and its streams, as the loop sees it."""
+    """A state machine together with its store and its peer connections, as the loop sees it."""
 
     busy_gather_s: ClassVar = 0.0
-    """The longest time for which a busy node collects further events before a round."""
+    """How long a busy node may delay a round to batch further events; 0 for not at all."""
 
     withdraws_deadlines: ClassVar = False
-    """Whether each `next_deadline` cancels the previous one, which saves needless wake-ups."""
+    """Whether the result of `next_deadline` also replaces an earlier deadline.
+
+    That saves needless wake-ups. Otherwise the earliest deadline stays set until it has passed.
+    """
 
     @abstractmethod
     def decide(self, now: float, late_s: float) -> tuple[Sequence[E], Sequence[E]] | None:
@@ -71,63 +75,64 @@ class Machine(ABC, Generic[E]):
         """
 
     def commit(self) -> Commit:
-        """Write everything stored so far; never called while a flush is under way."""
+        """Write all changes so far to the store; never called while a flush is under way."""
         return DONE
 
     @abstractmethod
     def tell(self, effects: Sequence[E], now: float) -> Sequence[E]:
-        """Send the messages among `effects` to peers; return the answers to clients."""
+        """Send the messages among `effects` to peers; return the effects that answer clients."""
 
     def answer(self, answers: Sequence[E]) -> None:
-        """Pass the result of `tell` on to the clients."""
+        """Pass `answers`, which `tell` has returned, to the waiting clients."""
 
     def end_round(self, now: float) -> None:
-        """Do what has to follow a round that was not skipped."""
+        """Do any work that follows a round; not called if `decide` has skipped the round."""
 
     @abstractmethod
     def next_deadline(self) -> float:
-        """Return when a round is due even without events; infinity for never."""
+        """Return when a round is due even without events, on the machine's clock; or infinity."""
 
 
 class Lane(Generic[E]):
-    """The loop's state for one machine: when its next round is, and its waiting effects.
+    """Schedules the rounds of one machine, and holds back its effects until they are committed.
 
     Attributes:
-        is_woken: whether the machine has heard something since its last round.
-        due_at: the earliest deadline since the last one passed, on the loop's clock.
-        gathers_until: until when a round that was woken waits for further events, on the loop's
-            clock; a machine may set it. Deadlines do not wait.
+        is_woken: whether the machine has received events, and waits for a round to handle them.
+        due_at: when a round is due even without events, on the loop's clock; inf for never.
+        gathers_until: until when a round for new events is delayed to batch further ones, on the
+            loop's clock; a machine may set it. A round for a deadline is not delayed.
     """
 
     def __init__(self, loop: "MemberLoop", machine: Machine[E], ahead_s: float) -> None:
         self._loop = loop
         self.machine = machine
         self._ahead_s = ahead_s
+        """How far the machine's clock is ahead of the loop's."""
         self.is_woken = False
         self.due_at = math.inf
         self.gathers_until = -math.inf
         self._busy_until: float | None = None
-        """Until when a busy node may put off the next round; None if it has not done so yet."""
+        """Until when a busy node may delay the next round; None if it has not delayed it yet."""
         self._uncommitted: list[E] = []
         """Effects that wait for the next commit."""
         self._unflushed: list[E] | None = None
         """Effects that wait for the flush under way; None if there is no flush."""
 
     def wake(self) -> None:
-        """Run a round soon, as the machine has heard something."""
+        """Run a round soon, as the machine has received an event."""
         if not self.is_woken:
             self.is_woken = True
             self._loop.schedule()
 
     def wake_at(self, deadline: float) -> None:
-        """Run a round at `deadline` on the machine's clock, if not earlier."""
+        """Run a round at `deadline` on the machine's clock, unless an earlier deadline is set."""
         due_at = deadline - self._ahead_s
         if due_at < self.due_at:
             self.due_at = due_at
             self._loop.expedite(due_at)
 
     def wake_only_at(self, deadline: float) -> None:
-        """Do as `wake_at`, and drop an earlier deadline, so that the process does not wake then."""
+        """Run a round at `deadline` on the machine's clock, instead of at the previous deadline."""
         due_at = deadline - self._ahead_s
         if due_at != self.due_at:
             self.due_at = due_at
@@ -146,18 +151,19 @@ class Lane(Generic[E]):
         return now < self._busy_until
 
     def run_round(self, now: float, late_s: float = 0.0) -> None:
-        """Decide, commit and tell; `now` is the time on the loop's clock."""
+        """Decide, commit and send the effects; `now` is the time on the loop's clock."""
         self.is_woken = False
         self._busy_until = None
         if self.due_at <= now:
             self.due_at = math.inf
+
         machine = self.machine
-        now = now + self._ahead_s
+        now = now + self._ahead_s  # From here on, this is the time on the machine's clock.
         decided = machine.decide(now, late_s)
         if decided is not None:
-            at_once, after_commit = decided
-            self._uncommitted += after_commit
-            if at_once and (answers := machine.tell(at_once, now)):
+            immediate_effects, effects_after_commit = decided
+            self._uncommitted += effects_after_commit
+            if immediate_effects and (answers := machine.tell(immediate_effects, now)):
                 machine.answer(answers)
             self.commit(now)
             machine.end_round(now)
@@ -167,8 +173,8 @@ class Lane(Generic[E]):
             self.wake_at(machine.next_deadline())
 
     def commit(self, now: float) -> None:
-        """Commit and tell, unless a flush is under way; `now` is on the machine's clock."""
-        if self._unflushed is not None:
+        """Commit, then send the effects that waited for that; `now` is on the machine's clock."""
+        if self._unflushed is not None:  # A flush is under way; the effects await a later commit.
             return
         machine = self.machine
         outcome = machine.commit()
@@ -182,11 +188,11 @@ class Lane(Generic[E]):
             machine.answer(answers)
 
     def withdraw(self, is_withdrawn: Callable[[E], bool]) -> list[E]:
-        """Remove some of the effects that wait for the disk, and return them."""
+        """Remove and return the effects that wait for the disk and match `is_withdrawn`."""
         withdrawn: list[E] = []
         for waiting in (self._unflushed or [], self._uncommitted):
             withdrawn += filter(is_withdrawn, waiting)
-            waiting[:] = [each for each in waiting if not is_withdrawn(each)]
+            waiting[:] = [effect for effect in waiting if not is_withdrawn(effect)]
         return withdrawn
 
     def flushed(self, now: float, *, is_written: bool) -> None:
@@ -202,7 +208,7 @@ class Lane(Generic[E]):
 
 
 class MemberLoop(ABC):
-    """Runs the rounds of all machines of a member; a subclass says how it waits.
+    """Runs the rounds of all machines of a member; a subclass provides the timer.
 
     Attributes:
         now: reads the loop's clock, in monotonic seconds.
@@ -211,12 +217,13 @@ class MemberLoop(ABC):
     def __init__(
         self, now: Callable[[], float], call_soon: Callable[[Callable[[], None]], None]
     ) -> None:
-        """Start without machines; `call_soon` calls its argument after the present events."""
+        """Start without machines; `call_soon` calls its argument after the current event batch."""
         self.now = now
         self._call_soon = call_soon
         self._lanes: list[Lane[Any]] = []
         self._is_scheduled = False
         self._alarm_at = math.inf
+        """When `run_due` is next called; inf for never, and -inf while it is running."""
 
     @abstractmethod
     def _set_alarm(self, at: float) -> None:
@@ -227,13 +234,13 @@ class MemberLoop(ABC):
         return False
 
     def add(self, machine: Machine[E], *, ahead_s: float = 0.0) -> Lane[E]:
-        """Give rounds to `machine`, whose clock is `ahead_s` ahead of the loop's."""
-        lane = Lane(self, machine, ahead_s)
-        self._lanes.append(lane)
-        return lane
+        """Start running `machine`, whose clock is `ahead_s` ahead of the loop's."""
+        runner = Lane(self, machine, ahead_s)
+        self._lanes.append(runner)
+        return runner
 
     def schedule(self) -> None:
-        """Run the rounds of woken lanes after the present events."""
+        """Have `run_woken` called once, after the current batch of events."""
         if not self._is_scheduled:
             self._call_soon(self.run_woken)
             self._is_scheduled = True
@@ -246,7 +253,7 @@ class MemberLoop(ABC):
 
     def plan(self) -> None:
         """Set the alarm for the next round that is due."""
-        if self._alarm_at > -math.inf:
+        if self._alarm_at > -math.inf:  # Otherwise `run_due` is running, and sets it at its end.
             due_at = self._next_due_at()
             if due_at != self._alarm_at:
                 self._alarm_at = due_at
@@ -254,32 +261,32 @@ class MemberLoop(ABC):
 
     def _next_due_at(self) -> float:
         earliest = math.inf
-        for lane in self._lanes:
-            if lane.due_at < earliest:
-                earliest = lane.due_at
+        for runner in self._lanes:
+            if runner.due_at < earliest:
+                earliest = runner.due_at
         return earliest
 
     def run_woken(self) -> None:
-        """Run the rounds of machines that have heard something, unless they gather more first."""
+        """Run a round of each machine that has received events, or delay it to batch more."""
         self._is_scheduled = False
-        for lane in self._lanes:
-            if not lane.is_woken:
+        for runner in self._lanes:
+            if not runner.is_woken:
                 continue
             now = self.now()
-            if now < lane.gathers_until:
-                lane.postpone()
-            elif lane.machine.busy_gather_s and self._is_busy() and lane.may_gather(now):
-                self.schedule()
+            if now < runner.gathers_until:
+                runner.postpone()
+            elif runner.machine.busy_gather_s and self._is_busy() and runner.may_gather(now):
+                self.schedule()  # Try again after the next batch of events.
             else:
-                lane.run_round(now, now - lane.due_at)
+                runner.run_round(now, now - runner.due_at)
 
     def run_due(self) -> None:
         """Run the rounds whose deadlines have passed, and set the alarm for the next one."""
         self._alarm_at = -math.inf  # The alarm is set once, below.
-        for lane in self._lanes:
+        for runner in self._lanes:
             now = self.now()
-            if lane.due_at <= now:
-                lane.run_round(now, now - lane.due_at)
+            if runner.due_at <= now:
+                runner.run_round(now, now - runner.due_at)
         self._alarm_at = self._next_due_at()
         self._set_alarm(self._alarm_at)
 
@@ -289,7 +296,10 @@ BUSY_EVENTS_MIN: Final = 2
 
 
 class RealTimeLoop(MemberLoop):
-    """The loop in a node: the reactor runs the rounds for events, an alarm those for deadlines."""
+    """The loop of a real node, as opposed to a simulated one.
+
+    The reactor runs the rounds for events, and an alarm runs the rounds for deadlines.
+    """
 
     def __init__(self, reactor: Reactor) -> None:
         super().__init__(trio.lowlevel.current_clock().current_time, reactor.call_after_batch)
@@ -299,6 +309,7 @@ class RealTimeLoop(MemberLoop):
     def _set_alarm(self, at: float) -> None:
         self._alarm.set(max(at, self.now()))
 
+    # A bug in a round stops the whole node.
     run_woken = fatal("the member loop")(MemberLoop.run_woken)
 
     def _is_busy(self) -> bool:

@@ -1,16 +1,19 @@
 """The cluster as the rest of a node sees it: a stick table, members, broadcasts, backend overrides.
 
 `Mesh` is the public interface of `meshlb.cluster`. Every node has one: a node without a cluster
-uses the same table and the same claim machine, and is the only member of its view.
+uses the same table and the same state machines, and is the only member of its view.
 
-`ClusterMember` is the additional part of a node that belongs to a cluster: the parts that talk to
-other members, the tasks that wait for datagrams and streams on their behalf, and the ticker
-that measures the lag of the event loop. A member that leaves first lets its peers read all that it
-knows, and then announces that it leaves.
+`ClusterMember` holds what only a node in a cluster needs: the components that talk to other
+members, the tasks that wait for datagrams and streams on their behalf, and the ticker that measures
+the lag of the event loop. A member that leaves first lets its peers read its replication log, and
+then announces that it leaves.
 
-The cluster replicates *pins* (stick-table entries, each agreed on by a *claim*), *values* (the data
-of Redis clients) and *overrides* (operators' commands, such as a drain). A node is *in sync* once
-it has the whole stick table.
+The cluster replicates three kinds of data:
+
+* Pins are the entries of the stick table. A claim is a request to agree on a new pin. A node is
+  "in sync" once it has the whole table.
+* Values are the items of the key-value store, such as the data of Redis clients.
+* Overrides are the results of operators' commands, such as the drain of a backend.
 
 Spec: protocol/spec/pins.md, W2.
 """
@@ -103,9 +106,9 @@ class Mesh:
         on_forgotten: called with each member that an operator removes.
         broadcasts, best_effort: messages between members, with acknowledgements and without; in a
             node without a cluster, they reach nobody.
-        fitness: the duties that sick members have given up, and why.
+        fitness: which degraded members have given up duties, such as floating addresses, and why.
         table, clock: the stick table as the proxy uses it, and the clock by which pins expire.
-        loop: runs the rounds of membership, pins and values.
+        loop: runs the state machines of membership, pins and values.
         pins: claims, replicates and repairs pins.
         disk: writes the small files in `data_dir`; the node runs it once the table is in sync.
         overrides: operators' latest overrides of backend states and settings.
@@ -138,9 +141,10 @@ class Mesh:
             reactor: the reactor of the node; the caller runs it for as long as this mesh.
             data_dir: the directory for secrets and overrides; None keeps them in memory only.
             ports: the cluster's UDP and TCP sockets, if bound already; the mesh owns them.
-            last_contact: table time at which `store` was last in the majority; None if unknown.
+            last_contact: when this node was last in the majority, by `clock`; None if unknown.
             last_count: the number of members at `last_contact`.
-            met: since when members, including this node, have been alive, after an upgrade.
+            met: since when each member, including this node, has been alive; the previous
+                process hands this over in an upgrade.
             on_override: called with each new override, of this node's operator or another's.
             on_keys: called after each change of `keys`.
 
@@ -195,7 +199,7 @@ class Mesh:
         pins.catching_up.came_back(last_contact, self.clock.now())
         return pins
 
-    def _stand_alone(self, met: Mapping[NodeName, float]) -> None:
+    def _stand_alone(self, alive_since: Mapping[NodeName, float]) -> None:
         """Make this node the only member, which is in sync and has no peers."""
         now = trio.current_time()
         self.membership = Membership(
@@ -207,7 +211,7 @@ class Mesh:
             rng=random.Random(),
             now=now,
             size=1,
-            met=met,
+            met=alive_since,
         )
         self.membership.set_synced(now)
         self.broadcasts = Broadcasts(lambda peer, message: None, lambda: ())
@@ -215,11 +219,16 @@ class Mesh:
         self.fitness = Fitness(self.membership, self.loop.now, Transport())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled; `started` once claims are answered, whether in sync or not."""
+        """Run this node's share of the cluster until cancelled.
+
+        `task_status.started()` is called once claims are answered, even if the table is not in
+        sync.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.loop.run)
                 if self._member is None:
+                    # Without a dispatcher, nothing else reports that this node owns all keys.
                     self.pins.on_event(self.membership.ownership)
                 else:
                     await nursery.start(self._member.run)
@@ -247,16 +256,16 @@ class Mesh:
 
     @property
     def ended(self) -> Collection[NodeName]:
-        """The members whose processes have certainly ended; other silent ones may still run."""
+        """The members whose process is known to have exited; other silent ones may still run."""
         return () if self._member is None else self._member.dispatcher.ended.names
 
     @property
     def silent(self) -> Collection[NodeName]:
-        """The voters that are late with an answer, so that this node may be cut off from them."""
+        """The voters whose ack of a ping is overdue; this node may be cut off from them."""
         return self.membership.silent(trio.current_time())
 
     def readiness(self) -> tuple[bool, str]:
-        """Return whether the table is in sync; if not, also what is missing."""
+        """Return whether the table is in sync, and the reason if not; that is empty if it is."""
         reason = "" if self._member is None else self._member.dispatcher.reason
         return not reason, reason
 
@@ -294,30 +303,38 @@ class Mesh:
         on_view()
 
     def holders(self, key: SessionKey) -> tuple[NodeName | None, NodeName | None]:
-        """Return the primary and the backup of `key`, as far as there are owners."""
+        """Return the primary and the backup of `key`; None for a role that no member can fill."""
         owners = self.membership.ownership.owners
         if self._slots.owners != frozenset(owners):  # Computing the slots is expensive.
             self._slots = SlotMap(owners)
         return self._slots.holders(key)
 
     def prolong(self, key: SessionKey, tombstone: Pin) -> bool:
-        """Extend an expiring `tombstone` if a member is away; return whether it was extended."""
+        """Extend an expiring `tombstone` if a member is away; return whether it was extended.
+
+        That member may still have the pin that the tombstone has deleted.
+        """
         return not self.membership.is_whole and self.pins.prolong(key, tombstone)
 
     # Commands of the node ----------------------------------------------------------------
 
-    def sealed(self, topic: Topic[T], said: T) -> bytes:
-        """Return a message sealed as a datagram, to be sent to the members soon by other code."""
+    def sealed(self, topic: Topic[T], content: T) -> bytes:
+        """Return a best-effort broadcast as an encrypted datagram, without sending it.
+
+        It is meant to be sent soon by other code, such as the clean-up after this process is
+        killed.
+        """
         assert self._member is not None, "there are members to send it to"
-        return self._member.port.seal(Broadcast(POSTED, topic.name, topic.pack(said)))
+        return self._member.port.seal(Broadcast(POSTED, topic.name, topic.pack(content)))
 
     def share_values(self, values: ReplicatedValues) -> None:
-        """Make `values` agree with those of the other members; call this before `run`.
+        """Connect the key-value store `values` to the other members; call this before `run`.
 
-        The majority of the voters on values is also the majority for pins.
+        Its voters also determine whether this node is in the majority for pins.
         """
         self.on_forgotten = values.give_up
         if self._member is None:
+            # A node without a cluster is a majority by itself, and may become the first voter.
             me = frozenset({self.name})
             values.receive(MembersChanged(me, 1, may_found=True, has_majority=True))
         else:
@@ -328,7 +345,7 @@ class Mesh:
             dispatcher.voters_changed(values.machine.voters)
 
     def use_zones(self, zone_of: Callable[[NodeName], str | None]) -> None:
-        """Spread votes over zones from now on; see `ValuePeers.zone_of`."""
+        """Spread the voters over zones from now on; see `ValuePeers.zone_of`."""
         self.fitness.zone_of = zone_of
         if self._member is not None:
             value_peers = self._member.dispatcher.value_peers
@@ -346,7 +363,7 @@ class Mesh:
             The members that have the overrides, and those that have not acknowledged them in time.
 
         Raises:
-            OverrideLimitError: this node or another one has no room for them.
+            OverrideLimitError: the table of overrides is full at this node or another one.
         """
         return await self._spread(self.overrides.make(pool, backends, state, wall_ms=wall_ms()))
 
@@ -358,7 +375,7 @@ class Mesh:
         return await self._spread([override])
 
     async def restore_overrides(self, overrides: Iterable[Override]) -> int:
-        """Apply the overrides of a backup, unless there are later ones; return their number."""
+        """Apply the overrides of a backup, unless there are later ones; return how many applied."""
         new = self.overrides.merge(overrides, is_in_use=True)
         self.overrides.save()
         await self._spread(new)
@@ -371,27 +388,31 @@ class Mesh:
         began_at = trio.current_time()
         receipt = await self._tell_members(overrides)
         is_saved = await self.disk.wait(spent_s=trio.current_time() - began_at)
-        return receipt if is_saved else merged([receipt, Receipt((), (self.name,), ())])
+        if is_saved:
+            return receipt
+        # List this node among the members that have not acknowledged.
+        return merged([receipt, Receipt((), (self.name,), ())])
 
     async def _tell_members(self, overrides: Sequence[Override]) -> Receipt:
+        """Broadcast `overrides`; raise `OverrideLimitError` if a member's table of them is full."""
         if self._member is None:
             return EMPTY_RECEIPT
         gossip = self._member.dispatcher.override_gossip
         receipts = list[Receipt]()
-        full: set[NodeName] = set()
+        full_members: set[NodeName] = set()
 
         def alive() -> list[NodeName]:
-            return [each.name for each in self.members() if each.state is MemberState.ALIVE]
+            return [member.name for member in self.members() if member.state is MemberState.ALIVE]
 
-        async def tell(override: Override) -> None:
-            receipt, without_room = await gossip.broadcast(override, alive)
+        async def broadcast_one(override: Override) -> None:
+            receipt, refused_by = await gossip.broadcast(override, alive)
             receipts.append(receipt)
-            full.update(without_room)
+            full_members.update(refused_by)
 
         async with trio.open_nursery() as nursery:
             for override in overrides:
-                nursery.start_soon(tell, override)
-        if names := sorted(member.name for member in self.proxies() if member.name in full):
+                nursery.start_soon(broadcast_one, override)
+        if names := sorted(member.name for member in self.proxies() if member.name in full_members):
             raise OverrideLimitError(
                 f"the table of overrides is full at {', '.join(names)}, so this override may be in"
                 " force only at the other nodes. Upgrade releases up to 0.4.1, or else"
@@ -400,12 +421,19 @@ class Mesh:
         return merged(receipts)
 
     def review_overrides(self, elapsed_s: int) -> None:
-        """Expire overrides whose targets are long gone, and renew those that this node uses."""
-        away = self.membership.voters - {self.name, *self.others()}
-        hears_all = self.is_quorate and not away and not self.lacking(Feature.VOUCHING)
-        due = self.overrides.review(elapsed_s, hears_all=hears_all)
+        """Expire overrides whose backend, pool or split is long gone, and refresh those in use.
+
+        `elapsed_s` is the time since the previous call.
+        """
+        absent_voters = self.membership.voters - {self.name, *self.others()}
+        # A member refreshes the overrides whose targets it has. So none may expire while a voter is
+        # away, or while a member's release does not send refreshes (`VOUCHING`).
+        gets_all_refreshes = (
+            self.is_quorate and not absent_voters and not self.lacking(Feature.VOUCHING)
+        )
+        to_refresh = self.overrides.review(elapsed_s, hears_all=gets_all_refreshes)
         if self._member is not None:
-            self._member.dispatcher.override_gossip.refresh(due)
+            self._member.dispatcher.override_gossip.refresh(to_refresh)
 
     def reconfigure(self, cluster: ClusterOptions) -> None:
         """Use other seeds, secrets and certificates from now on.
@@ -429,32 +457,40 @@ class Mesh:
         return True
 
     async def leave(self, *, for_good: bool = True) -> None:
-        """Let all members read this node's log, then announce that it leaves; limited in time.
+        """Let all members read this node's replication log, then announce that this node leaves.
 
-        Unless `for_good`, another process continues as this member, and peers are not told.
+        The waits are limited in time. If `for_good` is false, another process continues as this
+        member, and nothing is announced.
         """
         if self._member is not None:
             await self._member.leave(for_good=for_good)
 
 
 ALONE_S: Final = 60.0
-"""How long a node expects other members if the DNS names in `join` resolve only to itself:
-resolvers usually cache an answer for a minute."""
+"""How long a node expects other members if the DNS names in `join` resolve only to itself.
+
+Resolvers usually cache an answer for a minute.
+"""
 
 ALONE_STRICT_S: Final = 300.0
-"""The same limit in strict mode, in which no two nodes may each consider themselves the whole
-cluster: by then others have long started, so names that still lead only to this node are right."""
+"""The same wait as `ALONE_S`, for strict mode.
+
+It is longer because two nodes must not each consider themselves the whole cluster there. After this
+time other nodes have long started, so names that resolve only to this node are believed.
+"""
 
 
 LAG_TICK_S: Final = 0.1
-"""How often the event loop's lag is measured while the node joins or suspects a member. At other
-times the timers of the membership notice a lag themselves."""
+"""How often the event loop's lag is measured while the node joins or suspects a member.
+
+At other times the timers of the membership notice a lag themselves.
+"""
 
 UPKEEP_S: Final = 0.25
 """The minimum interval between two calls of `Dispatcher.upkeep`."""
 
 FLUSH_S_MAX: Final = 1.0
-"""How long a leaving node waits until its peers have read its log, and its announcement."""
+"""How long a leaving node waits for peers to read its log, and again for its announcement."""
 
 FLUSH_POLL_S: Final = 0.01
 
@@ -467,7 +503,7 @@ class ClusterMember:
     Attributes:
         keys: the cluster's secrets.
         membership: the view.
-        dispatcher: connects the parts of this member.
+        dispatcher: routes events and messages between the components of this member.
         port: sends and receives datagrams.
         links: the streams to other members.
     """
@@ -497,6 +533,7 @@ class ClusterMember:
         self._join = cluster.join
         self._reactor = reactor
         self._upkeep_at = -math.inf
+        # The members of the last run are seeds too, as all machines in `join` may be gone.
         join = (*cluster.join, *self._known.addresses)
         self._discovery = SeedResolver(join, family=self._bound.family)
         seeds = self._discovery.seeds()
@@ -527,11 +564,12 @@ class ClusterMember:
             refusals=refusals,
             draw=secrets.token_bytes,
             tls=cluster.tls,
+            # The machine may not have been given the cluster address yet.
             awaited=None if can_bind(address) else address,
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled; `started` once the dispatcher accepts calls."""
+        """Talk to other members until cancelled; `started` once the dispatcher accepts calls."""
         self.dispatcher.begin(self.links, self._loop)
         async with trio.open_nursery() as nursery:
             await nursery.start(self.links.run, self._listener)
@@ -547,7 +585,7 @@ class ClusterMember:
             task_status.started()
 
     def _tick(self) -> float:
-        """Report the lag of the event loop, and do the upkeep; return the period until the next."""
+        """Report the event loop's lag, and do any upkeep; return the seconds to the next tick."""
         self.dispatcher.lagged(own_lag.latest_s)
         if (now := self._loop.now()) >= self._upkeep_at:
             self._upkeep_at = now + UPKEEP_S
@@ -556,7 +594,11 @@ class ClusterMember:
         return TICK_S if self.dispatcher.is_settled else LAG_TICK_S
 
     def _note_members(self) -> None:
-        """Save where members are; in the majority, drop the addresses from the last start."""
+        """Save the members' addresses for the next start.
+
+        Once this node is in the majority, the addresses of its last run are no longer used as
+        seeds.
+        """
         self._known.note(self.membership.members()[1:])
         if self._known.addresses and self.membership.ownership.quorate:
             self._known.addresses = ()
@@ -564,14 +606,15 @@ class ClusterMember:
             self.dispatcher.set_seeds(self._discovery.seeds())
 
     async def leave(self, *, for_good: bool) -> None:
-        """Leave once every peer has read this node's log, or after `FLUSH_S_MAX`.
+        """Leave once every peer has read this node's replication log, or after `FLUSH_S_MAX`.
 
-        Unless `for_good`, another process continues as this member, and peers are not told.
+        If `for_good` is false, another process continues as this member, and nothing is announced.
         """
         self._pins.leave()
         await _until(lambda: not self._pins.has_unacknowledged())
         if for_good:
-            # Do not wait for the member that has resigned because it is sick.
+            # Wait until the announcement is written, except to the excused member: one that has
+            # resigned because it is sick.
             excused = self.membership.ownership.excused
             self.dispatcher.leave()
             await _until(
@@ -620,12 +663,13 @@ def _membership(
     cluster: ClusterOptions,
     seeds: Seeds,
     size_before: int,
-    met: Mapping[NodeName, float],
+    alive_since: Mapping[NodeName, float],
 ) -> Membership:
     return Membership(
         name=me.name,
         address=me.address,
         boot_id=me.boot_id,
+        # Starting from the wall clock lets this start supersede the node's earlier ones.
         incarnation=wall_ms(),
         timings=cluster.timings,
         rng=random.Random(),
@@ -634,7 +678,7 @@ def _membership(
         has_unresolved=seeds.unresolved > 0,
         size=cluster.size,
         size_before=size_before,
-        met=met,
+        met=alive_since,
         versions=announced_by(is_witness=cluster.is_witness, is_strict=cluster.is_strict),
         is_strict=cluster.is_strict,
     )
@@ -645,8 +689,9 @@ def wall_ms() -> int:
     return int(time.time() * 1000)
 
 
-async def _until(is_so: Callable[[], bool]) -> None:
+async def _until(is_done: Callable[[], bool]) -> None:
+    """Poll until `is_done()` is true, or give up after about `FLUSH_S_MAX`."""
     for _ in range(round(FLUSH_S_MAX / FLUSH_POLL_S)):
-        if is_so():
+        if is_done():
             return
         await trio.sleep(FLUSH_POLL_S)

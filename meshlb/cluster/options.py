@@ -17,7 +17,7 @@ from meshlb.records import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterOptions:
-    """The `[cluster]` table, ready to use."""
+    """The `[cluster]` table of the configuration, with its defaults applied and its files read."""
 
     name: str
     bind: Address
@@ -25,17 +25,19 @@ class ClusterOptions:
     advertise: Address | None = None
     """The address that other members are given; None for the one that this node binds."""
     join: tuple[Address | DnsSeed, ...] = ()
+    """The seeds: the addresses and DNS names at which to look for other members."""
     size: int = 0
     """The number of members of the cluster; 0 if the configuration does not say."""
     secrets: tuple[bytes, ...] = field(repr=False)
     secrets_file: Path | None = None
     theft: Theft | None = None
-    """The note that `meshlb keys rotate --stolen` has left in `secrets_file`, if any."""
+    """The note in `secrets_file` that `meshlb keys rotate --stolen` was run; None if it has none.
+    """
     timings: Timings = PROFILES["lan"]
     is_strict: bool = False
-    """Whether a minority starts no new sessions."""
+    """Whether this node starts no new sessions while it is in a minority (`mode = "strict"`)."""
     is_witness: bool = False
-    """Whether this member only votes."""
+    """Whether this member only votes, and serves no clients."""
     tls: MutualTls | None = None
     """The certificates for streams to other members; None if these do not use TLS."""
 

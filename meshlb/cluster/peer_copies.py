@@ -1,10 +1,10 @@
 """Checks, without joining the cluster, whether peers have all the data that this node has lost.
 
 Suppose voters A and B have confirmed a value that C lacks. A's store is then damaged while B is
-down. If A joined with an empty store, it would tell the voters that its own is gone for good, and
-they might go on without its values. So it only opens a stream to each peer, reads what every member
-sends first (its view, and its state as a voter), and disconnects. `why_incomplete` judges the
-answers: with `needs_votes`, C alone is not enough.
+down. If A joined with an empty store, it would announce to the voters that its old store is gone
+for good, and they might continue without its values. So A only opens a connection to each peer,
+reads what every member sends first (its member list, and its state as a voter), and disconnects.
+`why_incomplete` judges the answers: with `needs_votes`, C alone is not enough.
 
 Spec: protocol/storage.md, "Damaged files"; protocol/spec/values.md, E18.
 """
@@ -35,11 +35,13 @@ ANSWER_S: Final = 5.0
 
 
 class PeerCopy(NamedTuple):
-    """What a peer says of its own data."""
+    """A peer's report about its own copy of the cluster's data."""
 
     name: NodeName
     has_pins: bool
+    """Whether the peer is in sync, and so has the whole stick table."""
     voting: VotersState
+    """The list of voters that the peer knows, and its own state as a voter."""
 
 
 def why_incomplete(me: NodeName, copies: Collection[PeerCopy], *, needs_votes: bool) -> str:
@@ -50,23 +52,32 @@ def why_incomplete(me: NodeName, copies: Collection[PeerCopy], *, needs_votes: b
     """
     if not copies:
         return "no other node answers, or all refuse this one"
-    latest = max((each.voting for each in copies), key=lambda it: (it.number, it.origin))
-    names = {voter.name for voter in latest.voters}
-    is_known = me in names or any(each.voting.remembered for each in copies)
-    if not is_known and len(names) < VOTERS_MAX:
+
+    latest = max((copy.voting for copy in copies), key=lambda state: (state.number, state.origin))
+    voters = {voter.name for voter in latest.voters}
+    # `remembered` is what a peer recalls of this node's earlier stores. With a full list of voters,
+    # a member of the cluster may well never have been a voter.
+    was_voter = me in voters or any(copy.voting.remembered for copy in copies)
+    if not was_voter and len(voters) < VOTERS_MAX:
         return "the other nodes have never had this one as a voter, so they may be empty"
-    holders = {
-        each.name
-        for each in copies
-        if each.voting.is_whole and Voter(each.name, each.voting.store) in latest.voters
+
+    # A complete copy is that of a voter which has caught up, and still has its registered store.
+    up_to_date = {
+        copy.name
+        for copy in copies
+        if copy.voting.is_whole and Voter(copy.name, copy.voting.store) in latest.voters
     }
-    if not holders or (needs_votes and len(names - holders) >= majority_of(len(names))):
-        return f"these voters are away, empty or behind: {', '.join(sorted(names - holders))}"
-    return "" if any(each.has_pins for each in copies) else "no other node is in sync yet"
+    if not up_to_date or (needs_votes and len(voters - up_to_date) >= majority_of(len(voters))):
+        return f"these voters are away, empty or behind: {', '.join(sorted(voters - up_to_date))}"
+    return "" if any(copy.has_pins for copy in copies) else "no other node is in sync yet"
 
 
 class PeerSurvey:
-    """Finds the other nodes by `join`, by the `known` addresses, and by the views of peers."""
+    """Asks the other nodes about their data, without becoming a member.
+
+    It finds them by `cluster.join`, by the `known` addresses from this node's last run, and by the
+    member lists that peers have sent in answer to the previous `ask`.
+    """
 
     def __init__(
         self, me: NodeName, cluster: ClusterOptions, keyring: Keyring, known: Iterable[Address]
@@ -76,10 +87,11 @@ class PeerSurvey:
         self._keyring = keyring
         self._own = {cluster.bind, self._me.address}
         self._reported: set[Address] = set()
-        join = [each for each in (*cluster.join, *known) if each not in self._own]
+        join = [seed for seed in (*cluster.join, *known) if seed not in self._own]
         family = socket.AF_INET6 if ":" in cluster.bind.host else socket.AF_INET
         self._seeds = SeedResolver(join, family=family)
         self.is_alone = not join
+        """Whether there is no address, other than this node's own, at which to look for peers."""
 
     async def ask(self) -> list[PeerCopy]:
         """Return the answers of all peers that give one now."""
@@ -98,26 +110,37 @@ class PeerSurvey:
                 nursery.start_soon(ask_one, address)
         return copies
 
-    async def _read(self, raw: trio.SocketStream) -> PeerCopy:
-        side = Initiator(
+    async def _read(self, tcp_stream: trio.SocketStream) -> PeerCopy:
+        """Run the handshake, and read until the peer has sent its member list and voter state."""
+        initiator = Initiator(
             self._me,
             keyring=self._keyring,
             label=cluster_label(self._cluster.name),
             ephemeral=secrets.token_bytes(EPHEMERAL_BYTES),
             is_synced=False,
         )
-        stream, secure = await HandshakeChannel(self._cluster.tls).greet(raw, side, lambda _: None)
-        if not isinstance(secure, SecureStream):
+        # The callback admits every peer that has a cluster secret.
+        stream, outcome = await HandshakeChannel(self._cluster.tls).greet(
+            tcp_stream, initiator, lambda _: None
+        )
+        if not isinstance(outcome, SecureStream):
             raise WireError("the handshake has ended with a refusal")
-        name = secure.peer.name
-        chunk = secure.rest
+
+        name = outcome.peer.name
+        chunk = outcome.rest  # The bytes that arrived together with the end of the handshake.
         has_pins = None
         voting = None
         while True:
-            for message in (it for plain in secure.opener.receive(chunk) for it in decode(plain)):
+            for message in (
+                decoded
+                for plaintext in outcome.opener.receive(chunk)
+                for decoded in decode(plaintext)
+            ):
                 if isinstance(message, PushPull):
-                    has_pins = any(each.name == name and each.synced for each in message.members)
-                    self._reported.update(each.address for each in message.members)
+                    has_pins = any(
+                        member.name == name and member.synced for member in message.members
+                    )
+                    self._reported.update(member.address for member in message.members)
                 elif isinstance(message, VotersState):
                     voting = message
             if has_pins is not None and voting is not None:

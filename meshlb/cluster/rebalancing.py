@@ -3,10 +3,11 @@
 After a restart, a node has no WebSockets while the others keep theirs. A rebalance closes some at
 the busier nodes, so that clients reconnect elsewhere.
 
-The node that got the command leads. At each step it *surveys* all nodes for their counts, and
-broadcasts the progress with an `order` for each: how many to close (see `core.load.rebalancing`).
-Nothing is closed without an order, so a rebalance ends with its leader. Every node has the
-progress, so any node can show or stop the rebalance.
+The node that got the command is the leader. At each step it surveys all nodes, that is, asks them
+for their connection counts. It then broadcasts the progress, which says how many connections each
+node is to close (see `core.load.rebalancing`). A node closes nothing without that instruction, so a
+rebalance ends if its leader does. Every node has the progress, so any node can show or stop the
+rebalance.
 
 Spec: protocol/spec/broadcast.md, B25 to B28, B90 and B91.
 """
@@ -43,10 +44,10 @@ ANSWER_S_MAX: Final = 5.0
 """How long a node may take to answer a survey; then the rebalance ends."""
 
 CHECK_S_MAX: Final = 10.0
-"""The longest pause between two surveys that look for a reason to rebalance automatically."""
+"""The longest pause between two surveys that check whether an automatic rebalance is due."""
 
 SILENCE_S_MAX: Final = 2 * CHECK_S_MAX + ANSWER_S_MAX
-"""A leader that has been silent for longer is taken to lead no more."""
+"""How long a leader may be silent before the other nodes consider it gone."""
 
 STATES: Final = ("running", "even", "stopped", "failed")
 
@@ -59,7 +60,7 @@ log = structlog.get_logger("meshlb.cluster")
 
 
 class RebalanceError(MeshlbError):
-    """A rebalance cannot begin or go on; `code` says why to programs."""
+    """A rebalance cannot begin or continue; `code` is the machine-readable reason."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -70,6 +71,7 @@ class LoadQuery(NamedTuple):
     """A request for a `LoadReport`."""
 
     number: int
+    """The id of the survey, which the answers repeat."""
     is_automatic: bool
     """Whether the sender is configured to rebalance automatically."""
 
@@ -81,6 +83,7 @@ class NodeLoad(NamedTuple):
     closed: int
     """How many connections it has closed for all rebalances so far."""
     why_not_ready: str
+    """Why the node cannot accept more clients; empty if it can."""
 
 
 class LoadReport(NamedTuple):
@@ -91,11 +94,11 @@ class LoadReport(NamedTuple):
 
 
 KindCounts = dict[str, tuple[int, int]]
-"""For each kind of connection that a node serves, how many are open and were closed so far."""
+"""For each kind of connection that a node serves: (open now, closed by rebalances so far)."""
 
 
 class KindsReport(NamedTuple):
-    """The rest of the answer to the survey with this number: all kinds but WebSockets."""
+    """The second answer to the survey with this number: all connections except WebSockets."""
 
     number: int
     kinds: KindCounts
@@ -106,19 +109,22 @@ class NodeProgress(NamedTuple):
 
     name: NodeName
     before: int
+    """The node's open connections when the rebalance began."""
     connections: int
     order: int
     """How many connections it is to close now."""
 
 
 class RebalanceProgress(NamedTuple):
-    """The state of a rebalance, as its leader posts it."""
+    """The state of a rebalance, as its leader broadcasts it."""
 
     state: str
-    """One of `STATES`; `planned` in a dry run, which is not posted."""
+    """One of `STATES` (`even` means success); or `planned` in a dry run, which is not sent."""
     reason: str
+    """Why the rebalance has stopped or failed."""
     is_automatic: bool
     rate: int
+    """The most connections that all nodes together close in a second."""
     closed: int
     expected: int
     """About how many connections will have been closed in the end, as estimated at the start."""
@@ -143,11 +149,15 @@ STOP: Final = Topic("rebalance-stop", bool, in_lockdown=True)
 
 
 class ClusterLoad(NamedTuple):
-    """The result of a survey: each live node that serves clients is in one of four groups."""
+    """The result of a survey.
+
+    Each live node that serves clients is in `ready`, `not_ready`, `older` or `without`.
+    """
 
     kind: ConnectionKind
     ready: dict[NodeName, NodeLoad]
     not_ready: dict[NodeName, str]
+    """The nodes that cannot take more clients now, with the reasons."""
     older: tuple[NodeName, ...]
     """The nodes whose release cannot rebalance this kind."""
     without: tuple[NodeName, ...]
@@ -178,11 +188,13 @@ class ClusterLoad(NamedTuple):
 
 
 class Rebalancer:
-    """This node's part in rebalances, during one membership.
+    """Leads rebalances from this node, and follows those that other nodes lead.
+
+    It lasts as long as the node's `Mesh`.
 
     Attributes:
         leader: the node that leads the latest rebalance; None if this node knows of none.
-        kind: the connections which that rebalance spreads.
+        kind: the kind of connections that this rebalance spreads.
     """
 
     def __init__(
@@ -199,8 +211,8 @@ class Rebalancer:
         Args:
             settings: returns the options in force.
             here: returns the load of this node, in WebSockets.
-            kinds_here: returns its other connections.
-            close: closes the given number of this node's connections.
+            kinds_here: returns this node's counts of the other kinds of connections.
+            close: closes the given number of this node's connections of one kind.
         """
         self._mesh = mesh
         self._settings = settings
@@ -214,14 +226,16 @@ class Rebalancer:
         self._waiter = Waiter()
         self._nursery: trio.Nursery | None = None
         self._leading: trio.CancelScope | None = None
+        """The cancel scope of the rebalance that this node leads; None if it leads none."""
         self._surveying = trio.Lock()
         self._surveys = 0
         self._loads = Survey[NodeLoad]()
         self._kinds = Survey[KindCounts]()
         self._surveyed: dict[NodeName, KindCounts] = {}
+        """Each node's counts of all kinds of connections, from this node's latest survey."""
         self._schedule = RebalanceSchedule()
         self._automatic_leader: tuple[NodeName | None, float] = None, -math.inf
-        """The last node with a lower name and `auto` that has sent a survey, and when."""
+        """The last node with a lower name and `auto = true` that has sent a survey, and when."""
         mesh.broadcasts.handle(SURVEY, self._answer)
         mesh.broadcasts.handle(REPORT, self._receive_report)
         mesh.broadcasts.handle(PROGRESS, self._receive_progress)
@@ -236,6 +250,7 @@ class Rebalancer:
             await keep_running("rebalancing", self._keep_checking)
 
     async def _keep_checking(self) -> None:
+        """While the option `auto` is on, check periodically whether to start a rebalance."""
         while True:
             settings = self._settings()
             if settings.auto and not self._is_running and self._leads_automatic:
@@ -247,12 +262,15 @@ class Rebalancer:
 
     @property
     def progress(self) -> RebalanceProgress | None:
-        """The state of the latest rebalance that this node knows of."""
-        known = self._progress
-        if known and known.state == "running" and not self._is_heard(self.leader, self._heard_at):
+        """The state of the latest rebalance; None if this node knows of none.
+
+        A running one is shown as failed if its leader is gone or silent.
+        """
+        latest = self._progress
+        if latest and latest.state == "running" and not self._is_heard(self.leader, self._heard_at):
             reason = f"{self.leader}, which led it, has stopped or cannot be reached"
-            return known._replace(state="failed", reason=reason)
-        return known
+            return latest._replace(state="failed", reason=reason)
+        return latest
 
     @property
     def is_leader(self) -> bool:
@@ -260,18 +278,27 @@ class Rebalancer:
         return self.leader == self._mesh.name
 
     def others_than(self, kind: ConnectionKind) -> dict[str, dict[NodeName, int]]:
-        """Return the connections of the other kinds by node, from this node's latest survey."""
-        others: dict[str, dict[NodeName, int]] = {}
+        """Return the open connections of all kinds but `kind`, by kind and then by node.
+
+        The counts are from this node's latest survey. Kinds without any connection are left out.
+        """
+        by_kind: dict[str, dict[NodeName, int]] = {}
         for name, kinds in sorted(self._surveyed.items()):
-            for other in filter(kinds.__contains__, NOUNS):
-                others.setdefault(str(other), {})[name], _ = kinds[other]
-        return {other: at for other, at in others.items() if other != kind and any(at.values())}
+            # `NOUNS` has the kinds that this release knows.
+            for other_kind in filter(kinds.__contains__, NOUNS):
+                by_kind.setdefault(str(other_kind), {})[name], _ = kinds[other_kind]
+        return {
+            other_kind: by_node
+            for other_kind, by_node in by_kind.items()
+            if other_kind != kind and any(by_node.values())
+        }
 
     @property
     def _is_running(self) -> bool:
         return (progress := self.progress) is not None and progress.state == "running"
 
     def _is_heard(self, name: NodeName | None, heard_at: float) -> bool:
+        """Return whether `name` is this node, or a live one whose last message is recent."""
         is_recent = trio.current_time() < heard_at + SILENCE_S_MAX
         return name == self._mesh.name or (is_recent and name in self._mesh.others())
 
@@ -288,7 +315,7 @@ class Rebalancer:
         """Begin a rebalance, and return its first state.
 
         Args:
-            rate: the most connections to close in a second; None: as configured.
+            rate: the most connections to close in a second; None for the configured rate.
             is_forced: leave out nodes that are not ready, instead of refusing.
             is_dry_run: only return the plan.
 
@@ -322,44 +349,63 @@ class Rebalancer:
     async def _survey(self, kind: ConnectionKind) -> ClusterLoad:
         """Ask all nodes for their connections, and group them by whether they can take part.
 
-        Each node that can rebalance reports its WebSockets. Newer releases send a second report
-        with the other kinds of connections.
+        Each node that can rebalance reports its WebSockets. One with the feature `REBALANCE_KINDS`
+        sends a second report with the other kinds of connections.
         """
         async with self._surveying:
             live = [member for member in self._mesh.proxies() if member.is_live]
-            able = {m.name: m.boot_id for m in live if Feature.REBALANCE in m.versions.features}
-            newer = {m.name for m in live if Feature.REBALANCE_KINDS in m.versions.features}
-            newer &= able.keys()
-            self._surveys = number = self._surveys + 1
+            can_rebalance = {
+                m.name: m.boot_id for m in live if Feature.REBALANCE in m.versions.features
+            }
+            reports_kinds = {m.name for m in live if Feature.REBALANCE_KINDS in m.versions.features}
+            reports_kinds &= can_rebalance.keys()
+            self._surveys = survey_id = self._surveys + 1
 
-            def unheard() -> set[NodeName]:
-                return able.keys() - reports.keys() | newer - rest.keys()
+            def unanswered() -> set[NodeName]:
+                return (can_rebalance.keys() - reports.keys()) | (
+                    reports_kinds - kind_reports.keys()
+                )
 
-            with self._loads.collecting(number) as reports, self._kinds.collecting(number) as rest:
-                rest[self._mesh.name], reports[self._mesh.name] = self._kinds_here(), self._here()
-                self._mesh.best_effort.post(SURVEY, LoadQuery(number, self._settings().auto))
-                await self._waiter.until(lambda: not unheard(), timeout_s=ANSWER_S_MAX)
-        silent = tuple(unheard())
-        loads = {name: reports[name] for name in able if name not in silent}
-        self._surveyed = kinds = {
-            name: rest.get(name, {}) | {ConnectionKind.WEBSOCKETS.value: load[:2]}
+            with (
+                self._loads.collecting(survey_id) as reports,
+                self._kinds.collecting(survey_id) as kind_reports,
+            ):
+                kind_reports[self._mesh.name] = self._kinds_here()
+                reports[self._mesh.name] = self._here()
+                self._mesh.best_effort.post(SURVEY, LoadQuery(survey_id, self._settings().auto))
+                await self._waiter.until(lambda: not unanswered(), timeout_s=ANSWER_S_MAX)
+
+        # Merge each node's two reports into one (open, closed) pair for each kind.
+        silent = tuple(unanswered())
+        loads = {name: reports[name] for name in can_rebalance if name not in silent}
+        self._surveyed = counts_by_node = {
+            name: kind_reports.get(name, {}) | {ConnectionKind.WEBSOCKETS.value: load[:2]}
             for name, load in loads.items()
         }
-        without = tuple(name for name in loads if name in newer and kind not in kinds[name])
-        reasons = {name: load.why_not_ready for name, load in loads.items() if name not in without}
+
+        # Sort the nodes into the four groups of `ClusterLoad`.
+        not_serving = tuple(
+            name for name in loads if name in reports_kinds and kind not in counts_by_node[name]
+        )
+        reasons = {
+            name: load.why_not_ready for name, load in loads.items() if name not in not_serving
+        }
         not_ready = {name: reason for name, reason in reasons.items() if reason}
         ready = {
-            name: NodeLoad(*kinds[name][kind], "")
+            name: NodeLoad(*counts_by_node[name][kind], "")
             for name, reason in reasons.items()
-            if not reason and kind in kinds[name]
+            if not reason and kind in counts_by_node[name]
         }
         not_ready |= dict.fromkeys(silent, "it does not answer")
-        not_ready |= {m.name: "it is joining" for m in live if not (m.name in able or m.synced)}
-        older = tuple(sorted({m.name for m in live}.difference(ready, not_ready, without)))
-        boots = {name: able[name] for name in ready}
-        return ClusterLoad(kind, ready, not_ready, older, without, silent, boots)
+        not_ready |= {
+            m.name: "it is joining" for m in live if not (m.name in can_rebalance or m.synced)
+        }
+        too_old = tuple(sorted({m.name for m in live}.difference(ready, not_ready, not_serving)))
+        boot_ids = {name: can_rebalance[name] for name in ready}
+        return ClusterLoad(kind, ready, not_ready, too_old, not_serving, silent, boot_ids)
 
     def _answer(self, sender: NodeName, query: LoadQuery) -> None:
+        # Of the nodes that rebalance automatically, only the one with the lowest name starts one.
         if query.is_automatic and sender < self._mesh.name:
             self._automatic_leader = sender, trio.current_time()
         self._mesh.best_effort.post(REPORT, LoadReport(query.number, self._here()), to=sender)
@@ -404,7 +450,11 @@ class Rebalancer:
         self._follow(sender, progress)
 
     def _follow(self, leader: NodeName, progress: RebalanceProgress) -> None:
-        self.leader, self._progress, self._heard_at = leader, progress, trio.current_time()
+        """Record the leader's `progress`, and close the connections assigned to this node."""
+        self.leader = leader
+        self._progress = progress
+        self._heard_at = trio.current_time()
+        # Only WebSockets are rebalanced automatically, so other kinds do not affect the schedule.
         if progress.state != "running" and self.kind is ConnectionKind.WEBSOCKETS:
             self._schedule.note_ending(has_failed=progress.state == "failed", now=self._heard_at)
         for node in progress.nodes:
@@ -415,6 +465,7 @@ class Rebalancer:
     # Leading
 
     def _lead(self, plan: RebalanceProgress, load: ClusterLoad) -> RebalanceProgress:
+        """Start a task to carry out `plan`, unless the nodes are even; return the first state."""
         assert self._nursery is not None, "`run` comes first"
         self.kind = load.kind
         if not surplus_of(load.counts):
@@ -433,52 +484,62 @@ class Rebalancer:
         return self._post(plan._replace(state="running"))
 
     async def _take_steps(
-        self, scope: trio.CancelScope, plan: RebalanceProgress, first: ClusterLoad
+        self, scope: trio.CancelScope, plan: RebalanceProgress, initial: ClusterLoad
     ) -> None:
-        outsiders = len(first.older)
+        """Survey the nodes and have them close connections, until the rebalance ends.
+
+        `initial` is the survey on which `plan` is based.
+        """
+        # Clients may reconnect to these nodes too, although the nodes take no part.
+        outsider_count = len(initial.older)
         now = trio.current_time()
-        with scope, Contained("rebalancing") as steps:
+        with scope, Contained("rebalancing") as containment:
             rebalance = Rebalance(
-                first.counts, rate=plan.rate, outsiders=outsiders, now=now, kind=first.kind
+                initial.counts, rate=plan.rate, outsiders=outsider_count, now=now, kind=initial.kind
             )
             while rebalance.ending is None:
-                load = await self._survey(first.kind)
-                if scope.cancel_called:
+                load = await self._survey(initial.kind)
+                if scope.cancel_called:  # A command or another leader has ended this rebalance.
                     return
-                if ending := self._interruption(plan, first, load):
+                if ending := self._interruption(plan, initial, load):
                     self._end(ending)
                     return
-                closed = sum(load.ready[n].closed - was.closed for n, was in first.ready.items())
+                # A node's `closed` covers all rebalances, so subtract its value at the start.
+                closed = sum(
+                    load.ready[n].closed - at_start.closed for n, at_start in initial.ready.items()
+                )
                 to_close = rebalance.step(load.counts, closed=closed, now=trio.current_time())
-                nodes = _nodes(first.counts, load.counts, to_close)
+                nodes = _nodes(initial.counts, load.counts, to_close)
                 self._post(plan._replace(state="running", closed=max(0, closed), nodes=nodes))
                 if rebalance.ending is None:
                     await trio.sleep(STEP_S)
             self._end(rebalance.ending)
-        if steps.has_failed:
+        if containment.has_failed:
             self._end(Ending("failed", f"internal error; see the log of {self._mesh.name}"))
 
     def _interruption(
-        self, plan: RebalanceProgress, first: ClusterLoad, load: ClusterLoad
+        self, plan: RebalanceProgress, initial: ClusterLoad, load: ClusterLoad
     ) -> Ending | None:
         """Return why the rebalance must end, if its nodes or the `auto` option have changed."""
         if plan.is_automatic and not self._settings().auto:
             return Ending("stopped", "by a reload that has switched `auto` off")
-        if unready := load.not_ready.keys() - first.not_ready.keys():
-            name = min(unready)
+        if newly_unready := load.not_ready.keys() - initial.not_ready.keys():
+            name = min(newly_unready)
             reason = f"{name} is not ready ({load.not_ready[name]}); rebalance again once it is"
             return Ending("failed", reason)
-        if changed := first.boots.items() ^ load.boots.items():
+        if changed := initial.boots.items() ^ load.boots.items():
             name, _ = min(changed)
             return Ending("failed", f"{name} has come, gone or restarted; rebalance again")
         return None
 
     def _stop_own(self, reason: str) -> None:
+        """Stop the rebalance that this node leads, if there is one."""
         if self._leading is not None:
             self._leading.cancel()
             self._end(Ending("stopped", reason))
 
     def _end(self, ending: Ending) -> None:
+        """Log the end of the rebalance that this node has led, and broadcast its final state."""
         assert self._progress is not None
         self._leading = None
         last = self._progress
@@ -491,6 +552,7 @@ class Rebalancer:
         self._post(last._replace(state=ending.outcome, reason=ending.reason, nodes=nodes))
 
     def _post(self, progress: RebalanceProgress) -> RebalanceProgress:
+        """Broadcast `progress`, apply it at this node too, and return it."""
         if self.kind is ConnectionKind.WEBSOCKETS:
             self._mesh.best_effort.post(PROGRESS, progress)
         else:
@@ -502,11 +564,13 @@ class Rebalancer:
 
     @property
     def _leads_automatic(self) -> bool:
-        """Whether no node with a lower name looks for reasons to rebalance."""
+        """Whether this node starts automatic rebalances, as no node with a lower name does."""
         return not self._is_heard(*self._automatic_leader)
 
     async def _check(self, settings: RebalanceSettings) -> None:
-        load, now = await self._survey(ConnectionKind.WEBSOCKETS), trio.current_time()
+        """Start an automatic rebalance if one is due, and all of at least two nodes are ready."""
+        load = await self._survey(ConnectionKind.WEBSOCKETS)
+        now = trio.current_time()
         self._schedule.note_nodes(load.boots, silent=load.silent, now=now)
         is_due = self._schedule.is_due(now, delay_s=settings.delay_s)
         if is_due and len(load.ready) > 1 and not (load.not_ready or self._is_running):
@@ -529,6 +593,8 @@ def _plan(load: ClusterLoad, *, rate: int) -> RebalanceProgress:
 
 
 def _nodes(
-    before: Mapping[NodeName, int], now: Mapping[NodeName, int], to_close: Mapping[NodeName, int]
+    before: Mapping[NodeName, int],
+    current: Mapping[NodeName, int],
+    to_close: Mapping[NodeName, int],
 ) -> tuple[NodeProgress, ...]:
-    return tuple(NodeProgress(n, before[n], now[n], to_close.get(n, 0)) for n in sorted(before))
+    return tuple(NodeProgress(n, before[n], current[n], to_close.get(n, 0)) for n in sorted(before))

@@ -1,7 +1,8 @@
 """Keeps the latest report of each other member on a topic.
 
-For example, each member reports its connections to each backend. A new report replaces the last
-one. `Until` says whether it is dropped when its sender is gone or when its stream closes.
+For example, each member broadcasts how many connections it has to each backend. A new report
+replaces the previous one. `Until` says whether a report is dropped when its sender is gone, or when
+the TCP connection to its sender closes.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -21,11 +22,13 @@ BACKENDS_MAX: Final = 4_096
 """The number of backends remembered for each member; further ones are ignored."""
 
 P = TypeVar("P")
+"""The type of a topic's messages."""
 R = TypeVar("R")
+"""The type of a stored report."""
 
 
 class Until(enum.Flag):
-    """The events that end a report: its sender is dead or has left, or its stream has closed."""
+    """The events at which a report expires: its sender is dead or has left, or is disconnected."""
 
     GONE = enum.auto()
     DISCONNECTED = enum.auto()
@@ -48,10 +51,11 @@ class Reports(Generic[R]):
         """Listen to `topic`.
 
         Args:
-            receive: checks a payload, and calls `keep`.
-            grace_s: how long a report that has ended is still kept.
+            receive: validates a message, and calls `keep` to store the report.
+            until: the events at which a member's report expires.
+            grace_s: how long an expired report is still kept.
             greet: called with a member that may have missed this node's reports.
-            on_end: called after each event of `until`, with the member and its last report.
+            on_end: called after each event of `until`, with the member and its last report, if any.
         """
         self._until = until
         self._grace_s = grace_s
@@ -82,7 +86,7 @@ class Reports(Generic[R]):
             self._forget_at.pop(member, None)
 
     def has_ended(self, member: NodeName) -> bool:
-        """Return whether the report of a member is in its grace period."""
+        """Return whether the report of a member has expired, and is in its grace period."""
         return member in self._forget_at
 
     def _end(self, member: NodeName, event: Until) -> None:
@@ -101,19 +105,20 @@ class BackendReports(Reports[dict[BackendId, R]]):
     def patch(
         self, member: NodeName, rows: Mapping[BackendId, R | None], *, is_first: bool = False
     ) -> Collection[BackendId]:
-        """Change some rows of a member, and return the backends that this affects.
+        """Change some rows of a member's report, and return the backends that this affects.
 
-        None deletes a row. With `is_first`, all earlier rows are deleted.
+        A row of None is deleted. `is_first` marks the first part of a complete report, and deletes
+        all earlier rows.
         """
-        earlier = self.latest().get(member, {})
-        kept = {} if is_first else earlier
+        previous = self.latest().get(member, {})
+        updated = {} if is_first else previous
         for backend, row in rows.items():
             if row is None:
-                kept.pop(backend, None)
-            elif backend in kept or len(kept) < BACKENDS_MAX:
-                kept[backend] = row
-        self.keep(member, kept)
-        return {*earlier, *rows} if is_first else rows
+                updated.pop(backend, None)
+            elif backend in updated or len(updated) < BACKENDS_MAX:
+                updated[backend] = row
+        self.keep(member, updated)
+        return {*previous, *rows} if is_first else rows
 
     def of(self, backend: BackendId) -> list[R]:
         """Return the rows of all members for a backend."""

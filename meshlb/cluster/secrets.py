@@ -1,29 +1,33 @@
 """The cluster's secrets at this node: kept on disk, agreed on with peers, changed by operators.
 
-A secret is rotated without downtime in three steps: `install` it on all members, `use` it to *seal*
-(encrypt), and `remove` the old one. These commands are *overrides*; the last two are refused if
-they would cut a member off, unless forced. So once a change is on disk, a node reports its keyring
-on every stream, and on each new one.
+A secret is rotated without downtime in three steps: `install` it on all members, `use` it to
+encrypt ("seal"), and `remove` the old one. Each command is stored as an override, a replicated
+record that takes precedence over the configuration. The last two commands are refused if they would
+cut a member off, unless forced. To make that check possible, a node reports its keyring to its
+peers once a change is on disk, and on each new link.
 
-The *book* (`KeyBook`) holds the configured secrets and all overrides; the keyring follows from it.
-Each change goes through `_adopt` (use the new book), `save` (write it) and `_report` (tell peers).
+`KeyBook` holds the configured secrets and all overrides; the keyring is derived from it. Each
+change goes through `_adopt` (use the new `KeyBook`), `save` (write it) and `_report` (send it to
+peers).
 
 The configured `secrets_file` can add secrets to the keyring. The node writes changes back to that
-file, but only from the first whole rotation on: in releases up to 0.4.1 only operators write it,
-and clusters may share it.
+file, but only from the first `meshlb keys rotate` on: in releases up to 0.4.1 only operators write
+it, and clusters may share it.
 
-After `meshlb keys rotate --stolen` (a *theft*), a node `is_locked_down` for three stages:
+`meshlb keys rotate --stolen` declares a theft: it writes a new secret into the `secrets_file`, with
+a note that all others are stolen. The node then `is_locked_down` for three stages:
 
 1. It waits until all members hold the new secret. The thief may be one of them, so the node neither
-   takes nor passes on any override. A false report can only end this stage early.
-2. It has dropped all other secrets, but still has links that they opened, which it treats as above.
+   accepts nor passes on any override. A false report can only end this stage early.
+2. It has dropped all other secrets, but still has links that they authenticated. It distrusts these
+   links as in stage 1.
 3. It waits for its peers to close such links too.
 
 Meanwhile each `Topic`, `Inquiry` and admin route is refused, unless it declares `in_lockdown`. Code
 that writes or sends files or credentials checks again, as a lockdown may begin while it waits.
 
-The theft stays noted in the `secrets_file` until the last configuration push is withdrawn: a node
-with an empty disk has no other way to know that this push may be the thief's.
+The note stays in the `secrets_file` until the last pushed configuration is withdrawn: a node with
+an empty disk has no other way to know that this configuration may be the thief's.
 
 Spec: protocol/spec/sealing.md, "Keyring" and "After a theft".
 """
@@ -54,7 +58,9 @@ PEERS_MAX: Final = 1_024
 """The number of peers whose report is remembered; beyond it, the oldest report is forgotten."""
 
 FILES_FOLLOW: Final = KeyId(b"file")
-"""A dummy key id. Its removal tells the members to keep their `secrets_file` up to date."""
+"""A dummy key id that serves as a replicated flag: once it is "removed", the members keep their
+`secrets_file` up to date.
+"""
 
 LOCKED_DOWN: Final = (
     "refused while stolen secrets still work; first run `meshlb keys rotate --stolen` on every"
@@ -71,13 +77,14 @@ class ClusterKeys:
     """The keyring of this node, and the reports of its peers about theirs.
 
     Attributes:
-        keyring: the secrets with which this node seals and opens.
-        state: what this node reports to its peers; it follows `keyring` as fast as the disk does.
-        reencrypt: `set_keyring` of the store of values; it is called in the disk's thread.
+        keyring: the secrets with which this node encrypts and decrypts.
+        state: what this node reports to its peers; it lags `keyring` until the disk has written.
+        reencrypt: `set_keyring` of the key-value store; it is called in the disk's thread.
         clock_ms: reads the clock that dates cookies.
-        theft: the theft whose secrets this node still holds, if any.
-        note: the theft that the `secrets_file` records; it stays until the last push is trusted.
-        is_locked_down: whether a thief may be a member, so that no credential or file may travel.
+        theft: the declared theft whose stolen secrets this node still holds; None if there is none.
+        note: the theft that the `secrets_file` records. It outlasts `theft`, until the last pushed
+            configuration can be trusted.
+        is_locked_down: whether a thief may be a member, so that no credential or file may be sent.
     """
 
     def __init__(
@@ -97,14 +104,15 @@ class ClusterKeys:
 
         Args:
             me: the name of this node.
-            configured: at least one secret; the first one seals until an operator chooses another.
+            configured: at least one secret; the first one is used until an operator picks another.
             file: the file that keeps the keyring.
             wall_ms: reads the wall clock.
             on_change: called after each change of what this node holds, uses or knows.
             disk: writes `file`.
             secrets_file: the file that `configured` comes from.
-            theft: the note in that file.
-            is_witness: whether this node takes no pushes, and so needs no note after the theft.
+            theft: the note in that file that secrets were stolen, if there is one.
+            is_witness: whether this node only votes. It then applies no pushed configuration, and
+                need not keep the note after the theft.
 
         Raises:
             StoreError: the saved keyring cannot be read, or leaves no secret to start with.
@@ -118,11 +126,16 @@ class ClusterKeys:
         self._unapplied: list[Callable[[], None]] = []
         """The listeners that have yet to apply the latest change."""
         self._reports: dict[NodeName, KeyringState] = {}
+
         self._book = KeyBook.of(configured)
-        kept = file.load() or self._book.state()
-        latest = {record.key_id for record in kept.removed}
-        earlier = (record for record in file.removals(by=me) if record.key_id not in latest)
-        self._book = self._book.merge(replace(kept, removed=(*kept.removed, *earlier)))
+        saved = file.load() or self._book.state()
+        # The saved state only has space for some removals; the others are stored next to it.
+        saved_removal_ids = {record.key_id for record in saved.removed}
+        older_removals = (
+            record for record in file.removals(by=me) if record.key_id not in saved_removal_ids
+        )
+        self._book = self._book.merge(replace(saved, removed=(*saved.removed, *older_removals)))
+
         self._secrets_file = secrets_file
         self._is_witness = is_witness
         self.theft: Theft | None = None
@@ -134,11 +147,14 @@ class ClusterKeys:
             raise StoreError(_NONE_LEFT)
         self.keyring = keyring
         self._latest = self._book.state()
+        """The newest state, which may not be on disk yet."""
         self.state = self._for_peers(self._latest, self._update_file(self._book))
         self._is_saved = True
+        """Whether the newest state is written or being written; if False, `save` writes it."""
         self._has_complained = False
         self._on_disk = set(keyring.key_ids)
-        """The secrets that the next start is sure to have, and that decrypt the values."""
+        """The ids of the secrets that the next start is sure to have, and that decrypt the store.
+        """
         self.reencrypt: Callable[..., None] = lambda keyring, keeps_others: None
 
     def begin(self, on_change: Callable[[], None], on_saved: Callable[[], None]) -> None:
@@ -155,44 +171,48 @@ class ClusterKeys:
 
     @property
     def cookie_secrets(self) -> tuple[bytes, ...]:
-        """The secrets that open cookies; the first one seals them."""
+        """The secrets that decrypt cookies, including retired ones; the first one encrypts."""
         return (*self.keyring.secrets, *self._book.replaced_secrets())
 
     @property
     def retired_at_s(self) -> int:
-        """When the last of the secrets that only open cookies was retired; 0 if there is none."""
-        return max((each.until_s for each in self._book.cookie_keys), default=0)
+        """When a secret that still decrypts cookies was last retired; 0 if there is none."""
+        return max((cookie_key.until_s for cookie_key in self._book.cookie_keys), default=0)
 
     def report(self, name: NodeName) -> KeyringState | None:
         """Return the latest report of a member about its own keyring, or None."""
         return self.state if name == self._me else self._reports.get(name)
 
     def known(self, members: Collection[NodeName] | None = None) -> tuple[KeyId, ...]:
-        """Return every secret that this node or one of `members` holds, this node's first.
+        """Return the id of every secret that this node or one of `members` holds.
 
-        Without `members`, also those that peers held when they left; the latest reports are first.
+        This node's come first, followed by those of the latest reports. If `members` is None, all
+        reports count, also those of peers that have left.
         """
-        everywhere = [*self.keyring.key_ids]
+        key_ids = [*self.keyring.key_ids]
         for name, report in reversed(self._reports.items()):
             if members is None or name in members:
-                everywhere += report.held
-        return tuple(dict.fromkeys(everywhere))
+                key_ids += report.held
+        return tuple(dict.fromkeys(key_ids))
 
     # Events ------------------------------------------------------------------------------
 
     def receive(self, peer: NodeName, state: KeyringState, link_key: KeyId | None = None) -> None:
-        """Handle the state of a peer, which came on a link that the secret `link_key` opened."""
+        """Merge a peer's keyring state, received on a link that the secret `link_key` opened."""
         keep_newest(self._reports, peer, state, PEERS_MAX)
+        # A peer that encrypts with the new secret has stopped waiting for others, so this node can
+        # too.
         if self.theft is not None and state.sealing == self.theft.new_id:
             self.end_theft(needed_by=())
+        # The sender may be the thief, so its overrides are ignored.
         if self.theft is not None or (self.is_locked_down and link_key not in self.keyring.key_ids):
-            if self._book.hash_key_born_ms:
+            if self._book.hash_key_born_ms:  # This node's hash key is already established.
                 return
             state = _without_overrides(state)  # A node with an empty disk needs the hash key.
         self._adopt(self._book.merge(state), f"update from {peer}")
 
     def serve(self) -> None:
-        """Fix the key for session keys, as clients are accepted from now on."""
+        """Mark the hash key of session keys as in use, as clients are accepted from now on."""
         self._adopt(self._book.serve(wall_ms=self._wall_ms()), "in sync")
 
     def cookie_keys(self) -> tuple[CookieKey, ...]:
@@ -209,10 +229,12 @@ class ClusterKeys:
         self._adopt(self._book.with_restored_cookies(cookie_keys), "command at this node")
 
     def _adopt(self, book: KeyBook, reason: str) -> None:
+        """Switch to `book`, and apply and save what has changed; `reason` is for the log."""
         keyring = book.keyring()
         if keyring is None:
             _log.error("ignored a keyring update that would remove the last secret", reason=reason)
             return
+
         before = self._latest
         self._book = book
         state = self._latest = book.state(self.known())
@@ -220,7 +242,9 @@ class ClusterKeys:
             return
         self.keyring = keyring
         self._is_saved = False
-        # The hash key of a backup is dated 1 ms before the one that it replaces.
+
+        # A hash key that is in use changes when a backup is restored, or when clusters merge. That
+        # of a backup is dated 1 ms before the one that it replaces.
         is_restored = state.hash_key_born_ms == before.hash_key_born_ms - 1
         if before.hash_key != state.hash_key and before.hash_key_born_ms and not is_restored:
             _log.warning(
@@ -235,13 +259,15 @@ class ClusterKeys:
                 sealing=state.sealing.hex(),
                 held=[key_id.hex() for key_id in state.held],
             )
+
         self._unapplied = [*self._listeners]
         self.save()
 
     def save(self) -> None:
-        """Apply and write a changed keyring: with an old one, a restarted node may be refused.
+        """Notify the listeners of a changed keyring, and then write it to disk.
 
-        If a bug keeps it from being applied, it stays unconfirmed, and the next call tries again.
+        With an outdated keyring, a restarted node may be refused. If a listener fails because of a
+        bug, the change is neither written nor reported to peers, and the next call tries again.
         """
         listeners = self._unapplied
         self._unapplied = []
@@ -250,6 +276,7 @@ class ClusterKeys:
                 listener()
             if applying.has_failed:
                 self._unapplied.append(listener)
+
         if not (self._is_saved or self._unapplied):
             self._is_saved = True
             state = self._latest
@@ -262,7 +289,10 @@ class ClusterKeys:
             self._disk.submit("keyring", job, partial(self._report, state))
 
     def _update_file(self, book: KeyBook) -> tuple[KeyId, ...]:
-        """Apply the overrides to the `secrets_file`; return the secrets that are configured now."""
+        """Apply the overrides to the `secrets_file`; return the ids of the secrets configured now.
+
+        The file is left alone unless a rotation has handed it to the node, or it notes a theft.
+        """
 
         def change(listed: tuple[bytes, ...]) -> tuple[bytes, ...]:
             keyring = replace(book, configured=listed).keyring()
@@ -278,27 +308,39 @@ class ClusterKeys:
         return tuple(map(key_id_of, listed))
 
     def _for_peers(self, state: KeyringState, in_file: tuple[KeyId, ...]) -> KeyringState:
+        """Return `state` as it is sent: without overrides while a thief may be listening."""
         state = replace(state, in_file=in_file)
         return _without_overrides(state) if self._has_stolen_links else state
 
     def _write(self, state: KeyringState, keyring: Keyring) -> bool:
-        """Save the keyring so that a start after any step can decrypt the values."""
+        """Save the keyring and re-encrypt the key-value store; return whether all has succeeded.
 
-        def save(each: KeyringState) -> bool:
-            return self._file.try_to_save(each, _log.error, "cannot save the keyring; retrying")
+        The steps are ordered so that a restart after any of them can still decrypt the store.
+        """
 
+        def save(to_save: KeyringState) -> bool:
+            return self._file.try_to_save(to_save, _log.error, "cannot save the keyring; retrying")
+
+        # First make the store readable with both the old and the new secrets.
         is_readable = self._try_to_reencrypt(keyring, keeps_others=True)
-        if self._on_disk.isdisjoint(state.held):  # `save` records removals first.
+
+        # The keyring file records removals before anything else. If all secrets on disk are being
+        # removed, a crash at that point would leave none, so first save without the removals.
+        if self._on_disk.isdisjoint(state.held):
             if not (is_readable and save(replace(state, removed=()))):
                 return False
             self._on_disk = set(state.held)
-        self._on_disk &= set(state.held)
+
+        self._on_disk &= set(state.held)  # Even a failed save may record the removals.
         if not (save(state) and is_readable):
             return False
         self._on_disk = set(state.held)
+
+        # Only now may the old secrets stop decrypting the store.
         return self._try_to_reencrypt(keyring, keeps_others=False)
 
     def _try_to_reencrypt(self, keyring: Keyring, *, keeps_others: bool) -> bool:
+        """Re-encrypt the key-value store; return False, and log it once, if that fails."""
         try:
             self.reencrypt(keyring, keeps_others=keeps_others)
         except StoreError as error:
@@ -309,16 +351,21 @@ class ClusterKeys:
                 )
             self._has_complained = True
             return False
+        # A later failure is logged again only once the final step has succeeded.
         self._has_complained &= keeps_others
         return True
 
     def _report(self, state: KeyringState, in_file: tuple[KeyId, ...] | None) -> None:
-        """Publish `state` after an attempt to save it; `in_file` is None if that has failed."""
+        """Send `state` to the peers after an attempt to save it.
+
+        `in_file` has the ids of the configured secrets, or is None if the attempt has failed.
+        """
         is_saved = in_file is not None
         state = self._for_peers(state, in_file or self.state.in_file)
         self._is_saved &= is_saved
         if not is_saved and self.state.sealing in state.held:
-            # This keeps operators from removing the only secret that is on the disk.
+            # Keep reporting the previous secret as in use. That keeps operators from removing the
+            # only secret that is on the disk.
             state = replace(state, sealing=self.state.sealing)
         if state != self.state:
             self.state = state
@@ -329,25 +376,35 @@ class ClusterKeys:
     ) -> None:
         """Use other configured secrets; operators' commands take precedence over them."""
         self._secrets_file = file
+        # Save again if the file notes a theft, or lists other secrets than were last reported.
         self._is_saved &= theft is None and tuple(map(key_id_of, secrets)) == self.state.in_file
-        # Settings that are applied again may be older than the node's update of the file.
-        gone = {*self._book.stale()} - {*self.state.in_file}
-        self._adopt(self._configured(secrets, theft, gone), "configured")
+        # Settings that are applied again may be older than the node's update of the file. Do not
+        # warn about removed secrets that the file no longer lists.
+        already_unlisted = {*self._book.stale()} - {*self.state.in_file}
+        self._adopt(self._configured(secrets, theft, already_unlisted), "configured")
         self.state = self._for_peers(self.state, self.state.in_file)
         self.save()
 
     def _configured(
-        self, secrets: tuple[bytes, ...], theft: Theft | None, gone: Collection[KeyId] = ()
+        self,
+        secrets: tuple[bytes, ...],
+        theft: Theft | None,
+        already_unlisted: Collection[KeyId] = (),
     ) -> KeyBook:
-        """Return the book with these configured `secrets`; lock down if `theft` is not over."""
+        """Return the `KeyBook` with these configured `secrets`; lock down if `theft` is not over.
+
+        Warn about each configured secret that an operator has removed, except those in
+        `already_unlisted`.
+        """
         book = replace(self._book, configured=secrets)
         self.theft = None if theft is None or self._is_over(book, theft) else theft
         self.note = None if self._is_witness else theft
         if self.theft is not None:
             self.is_locked_down = self._has_stolen_links = True
+            # If this node has the new secret, undo any removal of it: that may be the thief's work.
             if self._end_mark(book, self.theft):
                 book = book.without_removal(self.theft.new_id)
-        for key_id in (each for each in book.stale() if each not in gone):
+        for key_id in (each for each in book.stale() if each not in already_unlisted):
             _log.warning(
                 "the configuration still lists a secret that an operator removed from the keyring",
                 key=key_id.hex(),
@@ -356,8 +413,8 @@ class ClusterKeys:
 
     def refusal_of(self, secrets: tuple[bytes, ...]) -> str | None:
         """Return why this node cannot be configured with `secrets`; None if it can."""
-        left = replace(self._book, configured=secrets).keyring()
-        return None if left is not None else _NONE_LEFT
+        keyring = replace(self._book, configured=secrets).keyring()
+        return None if keyring is not None else _NONE_LEFT
 
     # After a theft -----------------------------------------------------------------------
 
@@ -381,7 +438,7 @@ class ClusterKeys:
         return note if note and note.new_id == key_id_of(secrets[0]) else None
 
     def drop_note(self) -> None:
-        """Remove the note of a theft from the `secrets_file`, as the last push is trusted."""
+        """Remove the theft's note from the `secrets_file`, as the pushed configuration is safe."""
         if self.note is not None:
             self.note = None
             self._is_saved = False
@@ -389,7 +446,7 @@ class ClusterKeys:
 
     @property
     def unstolen_secret(self) -> bytes | None:
-        """The new secret that `note` names, once this node has it."""
+        """The replacement secret that `note` names; None without a note, or if it is missing."""
         return Keyring(self._book.configured).secret(self.note.new_id) if self.note else None
 
     def _is_over(self, book: KeyBook, theft: Theft) -> bool:
@@ -399,16 +456,18 @@ class ClusterKeys:
     def _end_mark(self, book: KeyBook, theft: Theft) -> KeyId:
         """Return a dummy key id whose removal records that this node has ended `theft`.
 
-        A removal survives a damaged keyring and a downgrade. The id derives from the new secret, so
-        a thief cannot know it; it is empty if this node lacks that secret.
+        A removal is used as the record because it survives a damaged keyring and a downgrade. The
+        id derives from the new secret, so a thief cannot know it; it is empty if this node lacks
+        that secret.
         """
-        new = Keyring(book.configured).secret(theft.new_id)
-        return KeyId(b"") if new is None else key_id_of(new + self._me.encode())
+        new_secret = Keyring(book.configured).secret(theft.new_id)
+        return KeyId(b"") if new_secret is None else key_id_of(new_secret + self._me.encode())
 
     def waiting_for(self, members: Iterable[NodeName]) -> tuple[NodeName, ...]:
-        """Return the `members` that lack the new secret, except for those that joined too late."""
+        """Return the `members` that lack the new secret, except those that joined after a theft."""
         if (theft := self.theft) is None:
             return ()
+        # A note that names no members stands for all of them.
         awaited = (name for name in members if name in theft.members or not theft.members)
         return tuple(sorted(name for name in awaited if not self._holds(name, theft.new_id)))
 
@@ -417,23 +476,33 @@ class ClusterKeys:
         theft = self.theft
         by = self._me
         wall_ms = self._wall_ms()
-        mark = theft and self._end_mark(self._book, theft)
-        if theft is None or not mark or self.waiting_for(needed_by):
+        end_marker = theft and self._end_mark(self._book, theft)
+        if theft is None or not end_marker or self.waiting_for(needed_by):
             return
-        self.theft, now_s = None, self.clock_ms() // 1_000 + 1
+
+        self.theft = None
+        now_s = self.clock_ms() // 1_000 + 1
         book = self._book.keep_only(theft.new_id, by=by, wall_ms=wall_ms, now_s=now_s)
-        self._adopt(book.remove(mark, by=by, wall_ms=wall_ms), "stolen secrets replaced")
+        self._adopt(book.remove(end_marker, by=by, wall_ms=wall_ms), "stolen secrets replaced")
 
     def review_links(self, links: Mapping[NodeName, KeyId]) -> None:
-        """End the lockdown once no member has a link that a stolen secret has opened."""
+        """End the lockdown once no member has a link that a stolen secret has authenticated.
+
+        `links` maps each connected peer to the id of the secret that authenticated its link.
+        """
+        # This node still holds the stolen secrets, or still has a link under a secret that it has
+        # dropped.
         if self.theft is not None or not {*links.values()} <= {*self.keyring.key_ids}:
             return
+        # From now on, the state that is sent to peers may include the overrides again.
         if self._has_stolen_links:
             self._has_stolen_links = self._is_saved = False
             self.save()
         reports = filter(None, map(self.report, links))
         # A peer that may still have links under stolen secrets reports no overrides, so no `use`.
-        self.is_locked_down = self._book.use is not None and any(it.use is None for it in reports)
+        self.is_locked_down = self._book.use is not None and any(
+            report.use is None for report in reports
+        )
 
     # Operators' commands ----------------------------------------------------------------
 
@@ -454,7 +523,7 @@ class ClusterKeys:
         return key_id
 
     def use(self, key_id: KeyId, *, live: Collection[NodeName], force: bool) -> None:
-        """Make all members seal with a secret that they hold.
+        """Make all members encrypt with a secret that they hold.
 
         Raises:
             KeyCommandError: this node does not hold it, or one of `live` does not and `force` is
@@ -476,23 +545,25 @@ class ClusterKeys:
         """Make all members forget a secret.
 
         Raises:
-            KeyCommandError: no member holds it; this node seals with it; or one of `members` may
+            KeyCommandError: no member holds it; this node uses it; or one of `members` may
                 still need it and `force` is not set.
         """
         if key_id not in self.known():
             raise _unknown(key_id)
-        sealing = self.keyring.key_ids[0]
-        if key_id == sealing:
+        id_in_use = self.keyring.key_ids[0]
+        if key_id == id_in_use:
             raise KeyCommandError(
                 "in_use",
                 f"this node still encrypts with the secret {key_id.hex()}; use another one first",
             )
-        needing = [name for name in members if not self._is_free_of(name, key_id, sealing)]
-        if needing and not force:
+        dependent_members = [
+            name for name in members if not self._is_free_of(name, key_id, id_in_use)
+        ]
+        if dependent_members and not force:
             raise KeyCommandError(
                 "in_use",
                 f"these members may still need the secret {key_id.hex()}:"
-                f" {', '.join(sorted(needing))}; start those that are away, or run"
+                f" {', '.join(sorted(dependent_members))}; start those that are away, or run"
                 " `meshlb forget` for those that will not return",
             )
         book = self._book.remove(key_id, by=self._me, wall_ms=self._wall_ms())
@@ -524,15 +595,15 @@ class ClusterKeys:
         report = self.report(name)
         return report is not None and key_id in report.held
 
-    def _is_free_of(self, name: NodeName, key_id: KeyId, sealing: KeyId) -> bool:
-        """Return whether `name` seals with another secret, and holds the one in use here."""
+    def _is_free_of(self, name: NodeName, key_id: KeyId, id_in_use: KeyId) -> bool:
+        """Return whether `name` can do without `key_id`: it uses another, and holds `id_in_use`."""
         report = self.report(name)
-        return report is not None and report.sealing != key_id and sealing in report.held
+        return report is not None and report.sealing != key_id and id_in_use in report.held
 
 
 def members_with_secret(membership: Membership) -> set[NodeName]:
     """Return the members that need a new secret: all live ones, and voters that are away."""
-    return {*membership.voters, *(each.name for each in membership.members() if each.is_live)}
+    return {*membership.voters, *(member.name for member in membership.members() if member.is_live)}
 
 
 def _without_overrides(state: KeyringState) -> KeyringState:

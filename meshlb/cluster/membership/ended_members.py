@@ -1,7 +1,7 @@
-"""Tells a member whose process has ended from one that is only unreachable.
+"""Distinguishes a member whose process has exited from one that is only unreachable.
 
 A silent member may still be running behind a partition, and serve clients there. If its process has
-ended, it does not: its machine closes the stream, and refuses the next connection.
+exited, its machine closes the TCP connection, and refuses the next one.
 """
 
 from collections.abc import Iterable
@@ -11,26 +11,28 @@ from meshlb.core.membership.members import Member
 from meshlb.model import Address, NodeName
 
 _BY_THE_PEER = frozenset[CloseReason | None]({"hung-up", "broken"})
+"""The reasons for which a link closes when the peer's machine has closed or reset it."""
 
 
 class EndedMembers:
-    """Keeps track of members whose process has ended.
+    """Keeps track of members whose process has exited.
 
     Attributes:
-        names: members whose machines have reported this since there was last a stream to them.
+        names: the members whose machine has closed or refused a connection since the last link to
+            them was opened.
     """
 
     def __init__(self) -> None:
         self.names: set[NodeName] = set()
 
     def opened(self, name: NodeName) -> None:
-        """Note that there is a stream to a member."""
+        """Note that a link to a member has opened, so its process is running."""
         self.names.discard(name)
 
     def closed(self, name: NodeName, reason: CloseReason | None, members: Iterable[Member]) -> None:
-        """Note that the stream to one of `members` has closed."""
+        """Note that the link to the member `name` has closed; `members` are all known members."""
         if reason in _BY_THE_PEER:
-            self.names &= {member.name for member in members}
+            self.names &= {member.name for member in members}  # Drop forgotten members.
             self.names.add(name)
 
     def vacant(self, address: Address, members: Iterable[Member]) -> None:

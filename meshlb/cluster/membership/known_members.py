@@ -18,10 +18,10 @@ _log = structlog.get_logger("meshlb.cluster")
 
 
 class KnownMembers:
-    """The addresses of the members that were last live.
+    """Saves and loads the addresses of the members that were last live.
 
     Attributes:
-        addresses: the addresses of members when this node stopped.
+        addresses: the addresses that the previous run of this node has saved.
     """
 
     def __init__(
@@ -38,18 +38,19 @@ class KnownMembers:
         self._saved = frozenset(self.addresses)
 
     def note(self, others: Iterable[Member]) -> None:
-        """Save the addresses of the live members; keep the last ones if none is live."""
+        """Save the addresses of the live members if they have changed, unless none is live."""
         live = [member for member in others if member.is_live]
         addresses = frozenset(member.address for member in live)
         if live and addresses != self._saved:
-            complaint = "cannot save the addresses of members"
-            self._saved, updates = addresses, [each.update() for each in live]
+            failure_message = "cannot save the addresses of members"
+            self._saved = addresses
+            updates = [each.update() for each in live]
             self._disk.submit(
                 "members",
-                lambda: self._file.try_to_save(updates, _log.warning, complaint),
+                lambda: self._file.try_to_save(updates, _log.warning, failure_message),
                 self._retry_unless,
             )
 
     def _retry_unless(self, is_saved: bool) -> None:
         if not is_saved:
-            self._saved = frozenset()
+            self._saved = frozenset()  # This makes the next call of `note` try again.

@@ -1,8 +1,8 @@
-"""The consequences when a member appears, is suspected, dies or leaves.
+"""Acts when a member appears, is suspected, dies or leaves.
 
-Claims do not wait for a suspect, nothing waits for a member that is gone, and the log names each
-change. Also explains to operators that a live member cannot be dialled, and why this node is in a
-minority.
+Claims (requests to agree on a pin) stop waiting for a suspect, nothing waits for a member that is
+gone, and each change is logged. This module also explains to operators that a live member cannot be
+dialled, and why this node is in a minority.
 
 Spec: protocol/spec/membership.md, "View".
 """
@@ -29,7 +29,7 @@ _log = structlog.get_logger("meshlb.cluster")
 
 
 class MemberChanges:
-    """Tells the other parts of a member how a change of the view affects them."""
+    """Passes each change of the member list on to the components that it affects."""
 
     def __init__(
         self,
@@ -74,9 +74,9 @@ class MemberChanges:
         """Handle a change of the view; see `meshlb.core.membership.events.MemberChanged`."""
         if member.name == self._me:
             return
-        if reason != "updated":
-            tell = _log.warning if member.state is MemberState.DEAD else _log.info
-            tell(
+        if reason != "updated":  # A change of only the member's details is not worth a log line.
+            log = _log.warning if member.state is MemberState.DEAD else _log.info
+            log(
                 "member changed",
                 member=member.name,
                 address=str(member.address),
@@ -85,10 +85,12 @@ class MemberChanges:
                 reason=reason,
                 reporter=member.reporter,
             )
+
         if member.state is MemberState.DEAD:
             keep_newest(self._dead, member.name, member.boot_id, MEMBERS_MAX)
             self._synced_peers.given_up(member.name)
         elif member.is_live and self._dead.pop(member.name, None) == member.boot_id:
+            # The same process is back, so it was cut off, and has not restarted.
             self._pins.on_member_returned(member.name)
         self._update_suspects(member)
         if member.is_live:
@@ -99,7 +101,7 @@ class MemberChanges:
             self._links().close(member.name, "gone")
 
     def _update_suspects(self, member: Member) -> None:
-        """Tell the claim machine which members are suspects, as claims do not wait for them."""
+        """Notify the pins of a change of the suspects, as a claim does not wait for those."""
         others = self._suspects - {member.name}
         suspects = others | {member.name} if member.state is MemberState.SUSPECT else others
         if suspects != self._suspects:
@@ -107,7 +109,7 @@ class MemberChanges:
             self._pins.on_event(SuspectsChanged(suspects))
 
     def dialled(self, address: Address, members: Iterable[Member]) -> None:
-        """Count a dial, and log once for each live member that dials to it keep failing."""
+        """Count a dial to `address`; warn once if the dials to a live member keep failing."""
         for member in members:
             if member.address == address and member.is_live:
                 keep_newest(self._dials, member.name, self._dials[member.name] + 1, MEMBERS_MAX)
@@ -121,7 +123,7 @@ class MemberChanges:
                     )
 
     def linked(self, member: NodeName) -> None:
-        """Reset the count of dials, as there is a stream to a member, or the member is gone."""
+        """Reset the count of dials to a member, as there is now a link to it, or it is gone."""
         self._dials.pop(member, None)
 
 
@@ -135,13 +137,14 @@ class RemovedVoters:
         self._given_up: set[NodeName] = set()
         """The removed members that are still in the list of voters."""
         self._out: set[NodeName] = set()
+        """The removed members that are no longer in the list of voters."""
 
     def give_up(self, name: NodeName) -> None:
         """Note that an operator has removed a member that will not return."""
         self._given_up.add(name)
 
     def voters_changed(self, names: Iterable[NodeName]) -> None:
-        """Log if one of the new voters was removed before."""
+        """Take the new list of voters, and warn about any that an operator had removed."""
         voters = {*names}
         for name in sorted(self._out & voters):
             _log.warning(
@@ -156,12 +159,14 @@ class RemovedVoters:
 KEPT_OUT: Final = "to keep it out, run `meshlb leave` and `systemctl disable meshlb` on that node"
 
 FAILED_DIALS_MIN: Final = 12
-"""The number of dials to a live member without a stream after which that is logged; on one site
-these take about 20 seconds."""
+"""The number of unsuccessful dials to a live member after which a warning is logged.
+
+On a local network these take about 20 seconds.
+"""
 
 
 LISTED_MAX: Final = 8
-"""The number of names or addresses that are listed; the others are only counted."""
+"""The most names or addresses that a message lists; the others are only counted."""
 
 
 def why_minority(membership: Membership) -> str:
@@ -170,67 +175,77 @@ def why_minority(membership: Membership) -> str:
         return ""
     if not (membership.me.synced or membership.me.is_witness):
         return "this node is not in sync yet"
+    # It has lost a tie: two groups reach a third member but not each other, and one has to yield.
     if membership.me.stands_aside and membership.has_majority:
         winners = _some(sorted(membership.ownership.other_side)) or "other members"
         return (
             f"it stands aside because its network link to {winners} has failed, and returns once"
             " that link has been stable for a while"
         )
+
     members = membership.members()
     live = {member.name for member in members if member.is_live}
     if voters := membership.voters:
-        there = len(voters & live)
-        told = [f"{there} of {len(voters)} voters {'is' if there == 1 else 'are'} present"]
-        if away := _called(membership, voters - live):
-            told.append(
-                f"missing: {_some(away)} (run `meshlb forget NAME` for each that will not come"
+        present = len(voters & live)
+        clauses = [f"{present} of {len(voters)} voters {'is' if present == 1 else 'are'} present"]
+        if missing := _called(membership, voters - live):
+            clauses.append(
+                f"missing: {_some(missing)} (run `meshlb forget NAME` for each that will not come"
                 " back)"
             )
-            if idle := sorted((voters & live) - membership.proven_voters):
-                told.append(
-                    f"present but not voting: {_some(idle)} (a voter that was away for long, or"
+            if unproven := sorted((voters & live) - membership.proven_voters):
+                clauses.append(
+                    f"present but not voting: {_some(unproven)} (a voter that was away for long, or"
                     " has lost its disk, first needs a new copy from a majority of the voters)"
                 )
         elif not membership.has_majority:
-            told.append("too few of them answer")
+            clauses.append("too few of them answer")
         else:
-            told.append("not enough of them are in sync yet")
-        return "; ".join(told)
-    told = [f"{len(live)} of the {membership.count} initial nodes are present"]
-    if unmet := sorted(map(str, membership.unmet)):
-        told.append(
-            f"no node answered at {_some(unmet)} (if none is expected there, remove the address"
+            clauses.append("not enough of them are in sync yet")
+        return "; ".join(clauses)
+
+    # There are no voters yet, so the cluster is still being founded.
+    clauses = [f"{len(live)} of the {membership.count} initial nodes are present"]
+    if silent := sorted(map(str, membership.unmet)):
+        clauses.append(
+            f"no node answered at {_some(silent)} (if none is expected there, remove the address"
             " from `cluster.join`, or set `cluster.size` to the number of nodes)"
         )
     elif len(live) == 1:
-        told.append(
+        clauses.append(
             "`cluster.join` has not led to another node yet (if there is none, set `cluster.size ="
             " 1`)"
         )
-    return "; ".join(told)
+    return "; ".join(clauses)
 
 
 def cost_of_leaving(membership: Membership) -> str:
-    """Return what the other members cannot do without this node at present; empty for nothing."""
+    """Return a warning if the others would lose the quorum without this node; otherwise empty."""
     voters = membership.voters
     me = membership.me.name
-    there = {member.name for member in membership.members() if member.is_live} & voters
-    needed = majority_of(len(voters))
-    if there <= {me} or not len(there) >= needed > len(there - {me}):
+    present = {member.name for member in membership.members() if member.is_live} & voters
+    quorum = majority_of(len(voters))
+    # Only warn if other voters are present, and they have a majority with this node but not
+    # without.
+    if present <= {me} or not len(present) >= quorum > len(present - {me}):
         return ""
-    away = _called(membership, voters - there)
+    missing = _called(membership, voters - present)
     return (
-        f"{len(there)} of {len(voters)} voters are present"
-        + (f", {_some(away)} {'is' if len(away) == 1 else 'are'} missing" if away else "")
+        f"{len(present)} of {len(voters)} voters are present"
+        + (f", {_some(missing)} {'is' if len(missing) == 1 else 'are'} missing" if missing else "")
         + ": without this node the cluster cannot agree on new sessions or on writes until"
         " another voter is back"
     )
 
 
 def _called(membership: Membership, names: Iterable[NodeName]) -> list[str]:
+    """Return the sorted `names` for a message, with witnesses labelled as such."""
     return [f"the witness {n}" if membership.is_witness(n) else n for n in sorted(names)]
 
 
 def _some(names: Sequence[str]) -> str:
-    rest = len(names) - LISTED_MAX
-    return ", ".join(names[:LISTED_MAX]) + (f" and {rest} more" if rest > 0 else "")
+    """Join at most `LISTED_MAX` of the `names`, and count the others."""
+    omitted_count = len(names) - LISTED_MAX
+    return ", ".join(names[:LISTED_MAX]) + (
+        f" and {omitted_count} more" if omitted_count > 0 else ""
+    )

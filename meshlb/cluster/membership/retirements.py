@@ -1,4 +1,7 @@
-"""Members that leave permanently, and ask the others to forget them afterwards.
+"""Handles members that leave permanently, and ask the others to forget them afterwards.
+
+A voter that has merely left still counts towards the quorum. One that is being removed for good
+first broadcasts `RETIRING`, so that no operator has to run `meshlb forget` for it.
 
 Spec: protocol/spec/broadcast.md, B130.
 """
@@ -23,6 +26,7 @@ class Retirements:
         self._membership = membership
         self._forget = forget
         self._boots: dict[NodeName, int] = {}
+        """The boot id with which each retiring member has made its request."""
         broadcasts.handle(RETIRING, self._receive)
 
     def _receive(self, sender: NodeName, _: bytes) -> None:
@@ -30,15 +34,15 @@ class Retirements:
         self._boots |= {m.name: m.boot_id for m in self._membership.members() if m.name == sender}
 
     def review(self) -> None:
-        """Forget retiring voters that have left; repeat that until their votes have ended.
+        """Forget retiring voters that have left, and repeat that until they are no longer voters.
 
-        One that is merely silent may still be running.
+        A member that is only silent or dead may still be running, so it is not forgotten.
         """
         if not self._boots:
             return
         voters = (m for m in self._membership.members() if m.name in self._membership.voters)
-        retiring = [each for each in voters if self._boots.get(each.name) == each.boot_id]
-        self._boots = {each.name: each.boot_id for each in retiring}
+        retiring = [voter for voter in voters if self._boots.get(voter.name) == voter.boot_id]
+        self._boots = {voter.name: voter.boot_id for voter in retiring}
         for member in retiring:
             if member.state is MemberState.LEFT:
                 self._forget(member.name)

@@ -1,13 +1,13 @@
 """Where to look for members: the `join` list as addresses, and which of these have been tried.
 
-`SeedResolver` resolves names for as long as the node runs. All addresses of a name are members, and
-a name that no longer resolves keeps the addresses that it had. Only addresses of the family to
-which this node is bound are used: the other addresses of a member could not be reached, and would
-be taken for missing members.
+`SeedResolver` resolves DNS names for as long as the node runs. All addresses of a name are taken to
+be members, and a name that no longer resolves keeps the addresses that it had. Only addresses of
+the family to which this node is bound are used: the other addresses of a member could not be
+reached, and would be taken for missing members.
 
 `JoinAttempts` knows which addresses have not been tried since this node started. A member may be at
-one of them, so the node owns no slots until all have been tried. An address that has not answered
-at all is not considered tried: the slow side may be this node.
+one of them, so the node waits for these attempts before it decides on any session key. An address
+that has not answered at all is not considered tried: the slow side may be this node.
 
 Spec: protocol/spec/replication.md, "Joining", R12; protocol/spec/membership.md, F3.
 """
@@ -32,7 +32,7 @@ RESOLVE_AGAIN_S: Final = 1.0
 """How often names are looked up while one of them has never resolved."""
 
 SEEDS_MAX: Final = 256
-"""The number of addresses that names may lead to; further ones are not dialled."""
+"""The most seed addresses, including those from DNS; further ones are not dialled."""
 _log = structlog.get_logger("meshlb.cluster")
 
 
@@ -43,9 +43,9 @@ class Seeds:
     addresses: tuple[Address, ...]
     """The addresses, without duplicates."""
     unresolved: int = 0
-    """The number of names that have never resolved."""
+    """The number of DNS names that have never resolved."""
     has_names: bool = False
-    """Whether some addresses come from names, or will."""
+    """Whether `join` has DNS names, whose addresses may change."""
 
     @property
     def resolve_again_s(self) -> float:
@@ -71,7 +71,10 @@ class SeedResolver:
         self._changed.set()
 
     async def run(self, tell: Callable[[Seeds], None]) -> None:
-        """Resolve the names repeatedly until cancelled; addresses need no resolving."""
+        """Resolve the DNS names repeatedly until cancelled, and call `tell` with each result.
+
+        If `join` only has addresses, this just waits for `set_join`.
+        """
         while True:
             changed = self._changed = trio.Event()
             resolve_again_s = math.inf
@@ -107,18 +110,18 @@ class SeedResolver:
                     seed.name, seed.port, family=self._family, type=socket.SOCK_STREAM
                 )
         except (OSError, UnicodeError, trio.TooSlowError) as error:
-            if seed not in self._failing:
+            if seed not in self._failing:  # Warn once. The name keeps its previous addresses.
                 self._failing.add(seed)
-                why = getattr(error, "strerror", "") or str(error)
-                sought = "IPv6" if self._family is socket.AF_INET6 else "IPv4"
-                reason = f"no {sought} address: {why or f'no answer within {RESOLVE_S:g} s'}"
+                cause = getattr(error, "strerror", "") or str(error)
+                family_name = "IPv6" if self._family is socket.AF_INET6 else "IPv4"
+                reason = f"no {family_name} address: {cause or f'no answer within {RESOLVE_S:g} s'}"
                 _log.warning(
                     "a name in `cluster.join` does not resolve; retrying",
                     name=seed.name,
                     reason=reason,
                 )
             return
-        self._known[seed] = [Address(str(place[0]), seed.port) for *_, place in answers]
+        self._known[seed] = [Address(str(sockaddr[0]), seed.port) for *_, sockaddr in answers]
         if seed in self._failing:
             self._failing.discard(seed)
             _log.info("a name in `cluster.join` resolves again", name=seed.name)
@@ -137,11 +140,13 @@ class JoinAttempts:
         Args:
             me: this node's own address, which need not be tried.
             seeds: the addresses at which to look.
-            alone_at: until then, names that lead only to this node may soon lead to others.
+            alone_at: until this time, DNS names are expected to resolve to further members.
         """
         self._me = me
         self._alone_at = alone_at
         self._known = {me}
+        """The addresses that have been seeds so far, which `extend` does not mark as untried again.
+        """
         self._untried = set[Address]()
         self._accepted = set[Address]()
         self.extend(seeds)
@@ -153,19 +158,20 @@ class JoinAttempts:
 
     @property
     def is_accepted(self) -> bool:
-        """Whether some address has accepted a connection, but no handshake has ended there."""
+        """Whether an untried address has accepted a connection, but no handshake has ended."""
         return not self._untried.isdisjoint(self._accepted)
 
     def may_be_more(self, now: float) -> bool:
-        """Return whether names may soon lead to further addresses."""
+        """Return whether DNS names may soon resolve to further addresses."""
         return self.latest.unresolved > 0 or (self.latest.has_names and now < self._alone_at)
 
     def extend(self, seeds: Seeds) -> None:
-        """Look at these addresses from now on."""
+        """Use `seeds` from now on, and mark the new addresses among them as untried."""
         self.latest = seeds
         self._untried |= {*seeds.addresses} - self._known
         self._known.update(seeds.addresses)
-        if len(self._known) > 2 * SEEDS_MAX:  # A name leads to other pods with each deployment.
+        # Limit the memory: in Kubernetes, a name resolves to new pods after each deployment.
+        if len(self._known) > 2 * SEEDS_MAX:
             self._known = {self._me, *seeds.addresses}
             self._untried &= self._known
             self._accepted &= self._known
@@ -176,5 +182,5 @@ class JoinAttempts:
             self._accepted.add(address)
 
     def tried(self, *addresses: Address | None) -> None:
-        """Note that it is known whether there is a node at these addresses; None is ignored."""
+        """Note that it is now known whether there is a node at `addresses`; None is ignored."""
         self._untried.difference_update(addresses)

@@ -1,7 +1,8 @@
-"""Tags: short texts about itself that each member sends to the others, and to new members.
+"""Tags: short texts that each member sends about itself to all others, including new ones.
 
-`PROGRAM` is its release: during a rolling upgrade it shows which members are still to be upgraded.
-`ZONE` is its location, and empty if none is configured: votes are spread over zones.
+* `PROGRAM` is the member's release. During a rolling upgrade it shows which members are still to be
+  upgraded.
+* `ZONE` is its location, and empty if none is configured. Voters are spread over zones.
 
 Spec: protocol/spec/broadcast.md, B12 and B24.
 """
@@ -17,6 +18,7 @@ from meshlb.net import alarms
 from meshlb.wire.messages import Payload
 from meshlb.wire.topics import Topic
 
+# Each kind of tag is a topic, and the pattern that a valid text matches.
 PROGRAM: Final = Topic("program", Payload, in_lockdown=True), re.compile(rb"[0-9A-Za-z.+-]{1,64}")
 ZONE: Final = Topic("zone", Payload, in_lockdown=True), re.compile(rb"[A-Za-z0-9._-]{0,63}")
 
@@ -31,21 +33,21 @@ class Tag:
         self,
         mesh: Mesh,
         kind: tuple[Topic[Payload], re.Pattern[bytes]],
-        mine: str,
+        own_value: str,
         *,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """Send `mine` to the others in `mesh`; call `on_change` when a member has sent its own."""
+        """Prepare to send `own_value`; call `on_change` when another member's tag changes."""
         self._mesh = mesh
-        self.mine = mine
+        self.mine = own_value
         self._on_change = on_change
         self._topic, self._allowed = kind
         self._told: dict[NodeName, BootId] = {}
-        """The members that have acknowledged `mine`, with their boot ids."""
+        """The members that have acknowledged `own_value`, with their boot ids."""
         self._tags = Reports[str](mesh, self._topic, self._receive, Until.GONE, greet=self._repeat)
 
     def _repeat(self, member: NodeName) -> None:
-        """Send the tag again: a member that considered this one dead has forgotten it."""
+        """Have `run` send the tag again: a member that considered this node dead has dropped it."""
         self._told.pop(member, None)
 
     def of(self, member: NodeName) -> str | None:
@@ -54,8 +56,8 @@ class Tag:
 
     def _receive(self, sender: NodeName, payload: Payload) -> None:
         """Store the tag of a member; malformed ones are ignored."""
-        if self._allowed.fullmatch(payload) and self.of(sender) != (said := payload.decode()):
-            self._tags.keep(sender, said)
+        if self._allowed.fullmatch(payload) and self.of(sender) != (text := payload.decode()):
+            self._tags.keep(sender, text)
             self._on_change()
 
     async def run(self) -> None:
@@ -63,7 +65,12 @@ class Tag:
         payload = Payload(self.mine.encode())
         while True:
             live = self._mesh.others()
+            # The boot ids are compared too, so that a restarted member gets the tag again.
             if live.items() - self._told.items():
-                heard = (await self._mesh.broadcasts.broadcast(self._topic, payload)).acknowledged
-                self._told = {name: boot for name, boot in live.items() if name in heard}
+                acknowledged = (
+                    await self._mesh.broadcasts.broadcast(self._topic, payload)
+                ).acknowledged
+                self._told = {
+                    name: boot_id for name, boot_id in live.items() if name in acknowledged
+                }
             await alarms.until(lambda: self._mesh.others().items() - self._told.items(), POLL_S)

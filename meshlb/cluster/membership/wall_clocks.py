@@ -1,8 +1,8 @@
-"""How far the wall clocks of other members differ from this node's.
+"""Measures how far the wall clocks of other members differ from this node's.
 
-Members use a shared clock, so a wrong wall clock has other effects: on certificates that seem
-expired or not yet valid, on tokens and logs. A time that another member has read from its wall
-clock is corrected by this difference before it is compared.
+The cluster keeps a shared clock of its own, so a wrong wall clock matters elsewhere: certificates
+seem expired or not yet valid, and tokens and logs are affected. A time that another member has read
+from its wall clock is corrected by the measured offset before it is compared.
 
 Spec: protocol/spec/broadcast.md, B23.
 """
@@ -23,11 +23,14 @@ WALL_CLOCK: Final = Topic("wall-clock", float, in_lockdown=True)
 ANNOUNCE_EVERY_S: Final = 10.0
 
 KEPT: Final = 6
-"""The number of latest differences kept for each member: messages are delayed, and the fastest one
-is the most accurate."""
+"""The number of recent offset samples that are kept for each member.
+
+A delayed message makes the sender's clock seem to be behind, so the greatest sample is the most
+accurate.
+"""
 
 STEP_S: Final = 10.0
-"""A change of the difference that is taken for a step of a clock, and not for a delay."""
+"""A change of the offset that is taken for a jump of a clock, and not for a delayed message."""
 
 
 class WallClocks:
@@ -40,27 +43,30 @@ class WallClocks:
         self._ahead_s = Reports[Sequence[float]](
             mesh, WALL_CLOCK, self._receive, Until.GONE, greet=self._greet
         )
+        """The samples of how far each member's clock is ahead, newest first."""
 
     def _greet(self, member: NodeName) -> None:
+        """Start over with a member that has reconnected, and send it this node's time at once."""
         self._ahead_s.forget(member)
         self._mesh.best_effort.post(WALL_CLOCK, self._wall_s(), to=member)
 
     def ahead_s(self, member: NodeName) -> float | None:
         """Return how far a member's clock is ahead of this node's; None if it is unknown."""
-        known = self._ahead_s.latest().get(member)
-        return None if known is None else max(known)
+        samples = self._ahead_s.latest().get(member)
+        return None if samples is None else max(samples)
 
     def has_slower_member(self) -> bool:
         """Return whether a member's clock is further behind than a delay would explain."""
-        return any(max(known) < -STEP_S for known in self._ahead_s.latest().values())
+        return any(max(samples) < -STEP_S for samples in self._ahead_s.latest().values())
 
-    def _receive(self, sender: NodeName, shown_s: float) -> None:
-        ahead_s = shown_s - self._wall_s()
+    def _receive(self, sender: NodeName, peer_time_s: float) -> None:
+        ahead_s = peer_time_s - self._wall_s()
         if math.isfinite(ahead_s):
-            last, *earlier = self._ahead_s.latest().get(sender) or (ahead_s,)
-            # It takes two reports to show a step, as one may have been delayed.
-            valid = [each for each in earlier if each < max(ahead_s, last) + STEP_S]
-            self._ahead_s.keep(sender, (ahead_s, last, *valid)[:KEPT])
+            previous, *earlier = self._ahead_s.latest().get(sender) or (ahead_s,)
+            # Drop samples from before a backward jump of the sender's clock. It takes two messages
+            # to show such a jump, as one may just have been delayed.
+            valid = [sample for sample in earlier if sample < max(ahead_s, previous) + STEP_S]
+            self._ahead_s.keep(sender, (ahead_s, previous, *valid)[:KEPT])
 
     async def run(self) -> None:
         """Broadcast the wall clock until cancelled."""

@@ -1,17 +1,19 @@
 """Group communication: a message from one member goes to every other one, by its topic.
 
-* `Broadcasts` owns broadcasts with acknowledgements. A broadcast is complete once each member that
-  was live when it started has acknowledged it or is gone. It is repeated on each new stream, and
-  each member handles it once. A member that joins later does not get it: the handler of a topic has
-  to keep anything that must outlive a broadcast.
-* `BestEffortBroadcasts` owns broadcasts without acknowledgements. Each goes once to every member
-  with a stream, in order, and only when the stream has room, so that a flood of them delays no
-  claim. A member that reads too slowly misses the payloads that are queued for it. Once it has
-  caught up, the callbacks of `watch` treat it like a member with a new stream, so that the sender
-  can first bring it up to date.
+* `Broadcasts` sends broadcasts with acknowledgements. A broadcast is complete once each member that
+  was live when it started has acknowledged it or is gone. It is repeated on each new link (TCP
+  connection), and each member handles it once. A member that joins later does not get it: the
+  handler of a topic has to keep anything that must outlive a broadcast.
+* `BestEffortBroadcasts` posts broadcasts without acknowledgements. Each goes once to every member
+  with a link, in order, and only when the link's outbox has space, so that a flood of them does not
+  delay the agreement on pins. A member that reads too slowly misses the payloads that are queued
+  for it. Once it has caught up, the callbacks of `watch` treat it like a member with a new link, so
+  that the sender can first bring it up to date.
+
+Both kinds are received by the handlers that `Broadcasts.handle` registers.
 
 After `meshlb keys rotate --stolen`, a thief may be a member until the secrets are replaced. In that
-*lockdown*, both classes drop the messages of topics that do not set `in_lockdown`.
+lockdown, both classes drop the messages of topics that do not set `in_lockdown`.
 
 Topics and their encoding are defined by `meshlb.wire.topics`.
 
@@ -41,14 +43,16 @@ from meshlb.wire.topics import Topic
 _log = structlog.get_logger("meshlb.cluster")
 
 UNDER_WAY_MAX: Final = 64
-"""The number of broadcasts that this node may have under way; further ones wait."""
+"""The most broadcasts that this node may have in flight; further ones wait."""
 
 TIMEOUT_S: Final = 2.0
 """The default time limit for acknowledgements."""
 
 HANDLED_MAX: Final = 4_096
-"""The number of broadcasts remembered as handled, so that a repeated one is only acknowledged
-again. One that is repeated after more than these is handled twice."""
+"""How many received broadcasts are remembered, so that a duplicate is only acknowledged again.
+
+A broadcast that is repeated after more than this many others is handled twice.
+"""
 
 T = TypeVar("T")
 
@@ -63,8 +67,10 @@ Deferral = Callable[[Callable[[], None]], None]
 """A function that calls its argument now or later."""
 
 MaySkip = Callable[[Collection[NodeName]], bool]
+"""A predicate for whether a broadcast may finish without the members that are still silent."""
 
 IsRefused = Callable[[Topic[Any]], bool]
+"""A predicate for whether a lockdown forbids a topic now."""
 
 _PART: Final = "messages between members"
 """The name under which bugs in handlers are reported."""
@@ -85,15 +91,22 @@ class Receipt:
 
 
 def merged(receipts: Iterable[Receipt]) -> Receipt:
-    """Merge the outcomes of several broadcasts; members must have acknowledged all of them."""
+    """Merge the outcomes of several broadcasts.
+
+    A member is only listed as acknowledged if no receipt lists it as silent or gone.
+    """
     receipts = list(receipts)
-    waiting_for = {name for each in receipts for name in each.waiting_for}
-    gone = {name for each in receipts for name in each.gone} - waiting_for
-    acknowledged = {name for each in receipts for name in each.acknowledged} - waiting_for - gone
+    waiting_for = {name for receipt in receipts for name in receipt.waiting_for}
+    gone = {name for receipt in receipts for name in receipt.gone} - waiting_for
+    acknowledged = (
+        {name for receipt in receipts for name in receipt.acknowledged} - waiting_for - gone
+    )
     return Receipt(*(tuple(sorted(names)) for names in (acknowledged, waiting_for, gone)))
 
 
 class _UnderWay:
+    """A broadcast of this node that waits for acknowledgements."""
+
     def __init__(
         self, topic: Topic[Any], message: Broadcast, members: Iterable[NodeName], may_skip: MaySkip
     ) -> None:
@@ -106,6 +119,7 @@ class _UnderWay:
         self.done = trio.Event()
 
     def move(self, member: NodeName, into: set[NodeName]) -> None:
+        """Stop waiting for `member`, and add it to `into`, which is `acknowledged` or `gone`."""
         if member in self.waiting_for:
             self.waiting_for.discard(member)
             into.add(member)
@@ -113,8 +127,8 @@ class _UnderWay:
             self.done.set()
 
     def receipt(self) -> Receipt:
-        names = (self.acknowledged, self.waiting_for, self.gone)
-        return Receipt(*(tuple(sorted(members)) for members in names))
+        groups = (self.acknowledged, self.waiting_for, self.gone)
+        return Receipt(*(tuple(sorted(members)) for members in groups))
 
 
 class Broadcasts:
@@ -139,11 +153,13 @@ class Broadcasts:
         self._handlers: dict[
             TopicName, tuple[Topic[Any], Handler[Any], Handler[Any], Deferral]
         ] = {}
+        """For each topic name, the arguments of `handle`: topic, handler, refuse and defer_ack."""
         self._on_gone: list[OnPeer] = []
         self._under_way: dict[int, _UnderWay] = {}
         self._handled: OrderedDict[tuple[NodeName, BootId, int], None] = OrderedDict()
+        """The sender, its boot id and the number of each recently handled broadcast."""
         self._streams: dict[NodeName, object] = {}
-        """A token for each peer's present stream, by which a deferred ack notices a new stream."""
+        """A token for each peer's current link, by which a deferred ack notices a reconnect."""
         self._numbers = 0
         self._slots = trio.Semaphore(UNDER_WAY_MAX)
 
@@ -156,11 +172,15 @@ class Broadcasts:
         refuse: Handler[T] = lambda member, content: None,
         defer_ack: Deferral = lambda send: send(),
     ) -> None:
-        """Call `handler` with messages of other members on `topic`.
+        """Call `handler` with the messages of other members on `topic`.
 
-        `gone` is called with each member that is dead or has left, so that its messages can be
-        forgotten. `defer_ack` gets a function that sends an acknowledgement, and may call it later.
-        `refuse` replaces `handler` while a lockdown forbids the topic, and can tell the sender so.
+        Args:
+            gone: called with each member that is dead or has left, so that its messages can be
+                forgotten.
+            refuse: called instead of `handler` while a lockdown forbids the topic; it can inform
+                the sender.
+            defer_ack: gets a function that sends the acknowledgement, and may call it later, such
+                as after a write to disk.
         """
         self._handlers[topic.name] = topic, handler, refuse, defer_ack
         self._on_gone.append(gone)
@@ -187,78 +207,89 @@ class Broadcasts:
     ) -> Receipt:
         """Send a message to every live member, to be handled by its handler for the topic.
 
-        The packed message `content` may have at most `PAYLOAD_BYTES_MAX`. Returns once every member
-        has acknowledged it, has died or has left, or after `timeout_s`. With a timeout of 0, it
-        returns at once, and messages lost with a broken stream are not repeated. After each
-        acknowledgement, `may_skip` says whether the members that are still silent can be left out.
-        After `timeout_s`, `extra_s` says how much longer to wait for them.
+        Returns once every member has acknowledged it, has died or has left, or after `timeout_s`.
+
+        Args:
+            content: the message, which may have at most `PAYLOAD_BYTES_MAX` when it is packed.
+            timeout_s: with 0, this returns at once, and messages lost with a broken link are not
+                repeated.
+            may_skip: called after each acknowledgement with the members that are still silent;
+                returns whether to stop waiting for them.
+            extra_s: called after the wait with the members that are still silent; returns how much
+                longer to wait for them.
         """
         payload = topic.pack(content)
         if len(payload) > PAYLOAD_BYTES_MAX:
             raise ValueError(
                 f"a payload may have at most {PAYLOAD_BYTES_MAX} bytes, found {len(payload)}"
             )
+
         async with self._slots:
             self._numbers += 1
             message = Broadcast(self._numbers, topic.name, payload)
-            under_way = _UnderWay(topic, message, self._members(), may_skip)
-            for member in sorted(under_way.waiting_for):
+            in_flight = _UnderWay(topic, message, self._members(), may_skip)
+            for member in sorted(in_flight.waiting_for):
                 self._send_to(member, topic, message)
-            self._under_way[message.number] = under_way
+            self._under_way[message.number] = in_flight
+
             try:
-                if under_way.waiting_for:
+                if in_flight.waiting_for:
                     with own_time.move_on_after(timeout_s):
-                        await under_way.done.wait()
-                    if more_s := extra_s(under_way.waiting_for):
-                        with own_time.move_on_after(more_s):
-                            await under_way.done.wait()
+                        await in_flight.done.wait()
+                    if extra_wait_s := extra_s(in_flight.waiting_for):
+                        with own_time.move_on_after(extra_wait_s):
+                            await in_flight.done.wait()
             finally:
                 del self._under_way[message.number]
-            return under_way.receipt()
+            return in_flight.receipt()
 
     def linked(self, peer: NodeName) -> None:
         """Repeat broadcasts on the new stream to `peer`, as the previous one may have lost them."""
         self._streams.pop(peer, None)
-        for under_way in self._under_way.values():
-            if peer in under_way.waiting_for:
-                self._send_to(peer, under_way.topic, under_way.message)
+        for in_flight in self._under_way.values():
+            if peer in in_flight.waiting_for:
+                self._send_to(peer, in_flight.topic, in_flight.message)
 
     def gone(self, member: NodeName) -> None:
         """Stop waiting for `member`, which is dead or has left."""
         self._streams.pop(member, None)
         call_each(_PART, self._on_gone, member)
-        for under_way in self._under_way.values():
-            under_way.move(member, under_way.gone)
+        for in_flight in self._under_way.values():
+            in_flight.move(member, in_flight.gone)
 
     def receive(self, peer: NodeName, boot_id: BootId, message: Broadcast | BroadcastAck) -> None:
-        """Handle a message of `peer`, which was started as `boot_id`."""
+        """Handle a broadcast or an acknowledgement from `peer`, whose process has `boot_id`."""
         if isinstance(message, BroadcastAck):
-            under_way = self._under_way.get(message.number)
-            if under_way is not None:
-                under_way.move(peer, under_way.acknowledged)
+            in_flight = self._under_way.get(message.number)
+            if in_flight is not None:
+                in_flight.move(peer, in_flight.acknowledged)
             return
         if message.topic not in self._handlers:
             return  # As this node does not acknowledge, the sender's receipt lists it as missing.
         try:
+            # Best-effort messages (`POSTED`) and those on a forbidden topic are not acknowledged.
             if message.number == POSTED or self._is_refused(self._handlers[message.topic][0]):
                 self._handle(peer, message)
             else:
                 self._handle_once(peer, boot_id, message)
-        except Exception:  # The message stays unacknowledged, and pins keep their link.
+        except Exception:  # The message stays unacknowledged; the link, which pins need, survives.
             report_bug(_PART, topic=message.topic)
 
     def _handle_once(self, peer: NodeName, boot_id: BootId, message: Broadcast) -> None:
-        heard = (peer, boot_id, message.number)
-        if heard not in self._handled:
+        """Handle a broadcast unless it is a duplicate, and acknowledge it in either case."""
+        message_id = (peer, boot_id, message.number)
+        if message_id not in self._handled:
             if len(self._handled) >= HANDLED_MAX:
                 self._handled.popitem(last=False)
             self._handle(peer, message)
-            self._handled[heard] = None
-        stream = self._streams.setdefault(peer, object())
+            self._handled[message_id] = None
+
+        link_token = self._streams.setdefault(peer, object())
 
         def acknowledge() -> None:
-            # Skip it on a new stream: the peer repeats the broadcast, or has restarted its numbers.
-            if self._streams.get(peer) is stream:
+            # After a reconnect, send no ack: the peer repeats the broadcast on the new link, or it
+            # has restarted and uses the number for another one.
+            if self._streams.get(peer) is link_token:
                 self._send(peer, BroadcastAck(message.number))
 
         *_, defer_ack = self._handlers[message.topic]
@@ -267,7 +298,8 @@ class Broadcasts:
     def _handle(self, peer: NodeName, message: Broadcast) -> None:
         topic, handler, refuse, _ = self._handlers[message.topic]
         try:
-            (refuse if self._is_refused(topic) else handler)(peer, topic.unpack(message.payload))
+            callback = refuse if self._is_refused(topic) else handler
+            callback(peer, topic.unpack(message.payload))
         except MALFORMED as error:
             _log.warning(
                 "ignored a malformed broadcast from a member",
@@ -278,23 +310,28 @@ class Broadcasts:
 
 
 WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The limit for messages queued for a member, in addition to the outbox of its link. Beyond it the
-member misses messages; when it has caught up, the `opened` callbacks of `watch` are called."""
+"""The limit for messages queued for a member, in addition to the outbox of its link.
+
+Beyond it the member misses messages. When it has caught up, the `opened` callbacks of `watch` are
+called.
+"""
 
 
 @dataclass(slots=True)
 class _Waiting:
+    """The best-effort messages for one member that wait for space in its link's outbox."""
+
     encoded: deque[bytes] = field(default_factory=deque)
     size_bytes: int = 0
     is_late: bool = False
-    """True if the member has missed a message; it gets no more until its stream has room."""
+    """Whether the member has missed a message; it gets no more until its link has space again."""
 
 
 class BestEffortBroadcasts:
     """The broadcasts without acknowledgements of one node.
 
     Attributes:
-        missed: how often a member with a stream has missed a call of `post`.
+        missed: how often a connected member has missed the messages of a call of `post`.
     """
 
     def __init__(
@@ -307,6 +344,7 @@ class BestEffortBroadcasts:
         self._on_opened: list[OnPeer] = []
         self._on_closed: list[OnPeer] = []
         self._batched: dict[TopicName, Deferral] = {}
+        """The topics that were passed to `batch`, each with the function that defers its flush."""
         self._is_to_flush = False
         self.missed = 0
 
@@ -335,32 +373,36 @@ class BestEffortBroadcasts:
         if self._is_refused(topic):
             return
         encoded = [
-            encode_message(Broadcast(POSTED, topic.name, topic.pack(each))) for each in items
+            encode_message(Broadcast(POSTED, topic.name, topic.pack(item))) for item in items
         ]
         defer = self._batched.get(topic.name)
         for link in self._links():
             if to is not None and to != link.name:
                 continue
-            waiting = self._waiting[link.name]
-            if not waiting.is_late:
-                has_room = link.is_low and not waiting.encoded
-                if defer and has_room and len(encoded) == 1:
+            backlog = self._waiting[link.name]
+            if not backlog.is_late:
+                has_space = link.is_low and not backlog.encoded
+                # A single message on a batched topic goes straight to the outbox, which is flushed
+                # later.
+                if defer and has_space and len(encoded) == 1:
                     link.enqueue(encoded[0])
                     if not self._is_to_flush:
                         self._is_to_flush = True
                         defer(self._flush_batch)
-                    # Senders that wait for room are woken only by socket events.
+                    # Flush a full outbox now: senders that wait for space are woken only by socket
+                    # events.
                     if not link.is_low:
                         link.flush()
                     continue
-                waiting.encoded += encoded
-                waiting.size_bytes += sum(map(len, encoded))
-                _flush(link, waiting)
-            if waiting.is_late or waiting.size_bytes > WAITING_BYTES_MAX:
+                backlog.encoded += encoded
+                backlog.size_bytes += sum(map(len, encoded))
+                _flush(link, backlog)
+            # The member reads too slowly: drop its backlog, and skip it until `resume`.
+            if backlog.is_late or backlog.size_bytes > WAITING_BYTES_MAX:
                 self.missed += 1
-                waiting.encoded.clear()
-                waiting.size_bytes = 0
-                waiting.is_late = True
+                backlog.encoded.clear()
+                backlog.size_bytes = 0
+                backlog.is_late = True
 
     def _flush_batch(self) -> None:
         self._is_to_flush = False
@@ -378,23 +420,25 @@ class BestEffortBroadcasts:
         call_each(_PART, self._on_closed, peer)
 
     def resume(self) -> None:
-        """Send queued messages, as some stream has room again."""
+        """Send queued messages, as some link has space again; report peers that have caught up."""
         for link in self._links():
-            waiting = self._waiting.get(link.name)
-            if waiting is not None and waiting.encoded:
-                _flush(link, waiting)
-            elif waiting is not None and waiting.is_late and link.is_low:
-                waiting.is_late = False
+            backlog = self._waiting.get(link.name)
+            if backlog is not None and backlog.encoded:
+                _flush(link, backlog)
+            elif backlog is not None and backlog.is_late and link.is_low:
+                backlog.is_late = False
                 self._greet(link.name)
 
     def _greet(self, peer: NodeName) -> None:
         call_each(_PART, self._on_opened, peer)
 
 
-def _flush(link: Link, waiting: _Waiting) -> None:
-    while waiting.encoded and link.is_low:
-        while waiting.encoded and link.is_low:
-            encoded = waiting.encoded.popleft()
-            waiting.size_bytes -= len(encoded)
+def _flush(link: Link, backlog: _Waiting) -> None:
+    """Move messages from the backlog to the link's outbox, while that has space."""
+    # A flush may free space in the outbox, hence the outer loop.
+    while backlog.encoded and link.is_low:
+        while backlog.encoded and link.is_low:
+            encoded = backlog.encoded.popleft()
+            backlog.size_bytes -= len(encoded)
             link.enqueue(encoded)
         link.flush()

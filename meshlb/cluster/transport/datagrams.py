@@ -1,19 +1,20 @@
-"""The UDP port of a member: binds it, seals and opens datagrams, and detects when none arrive.
+"""The UDP port of a member: binds it, encrypts and decrypts datagrams, and detects if none arrive.
 
-* `DatagramPort` seals outgoing datagrams and opens incoming ones. Anyone can send bytes to it: a
-  datagram that cannot be opened, or contains no messages, only increments a counter. The same
-  applies to datagrams of an introduced peer until that peer has answered a challenge, as they may
-  have been recorded before this node started. Nothing waits: a datagram that the kernel does not
-  accept at once is dropped, as it might be in the network.
+* `DatagramPort` seals outgoing datagrams and opens incoming ones; as with an AEAD, to seal is to
+  encrypt and authenticate, and to open is the reverse. Anyone can send bytes to the port: a
+  datagram that cannot be opened, or contains no valid messages, only increments a counter. Nothing
+  waits: a datagram that the kernel does not accept at once is dropped, as it might be in the
+  network.
 * `open_ports` binds UDP and TCP at one address.
 * `Reachability` logs that no datagrams pass from one member to another, for example because of a
-  wrong `advertise`, a packet filter or NAT. Such a node can take part over the streams that it has
-  opened itself, but two such nodes cannot reach each other. Both ends can detect this: a probe
+  wrong `advertise`, a packet filter or NAT. Such a node can take part over the TCP streams that it
+  has opened itself, but two such nodes cannot reach each other. Both ends can detect this: a probe
   starts with a datagram and continues over the stream if no answer comes, and an answer returns the
   way the probe came.
 
-To *seal* is to encrypt and authenticate, and to *open* is the reverse. A peer is *introduced* when
-a stream to it opens, and *proven* once it has echoed the nonce of a challenge.
+Replay protection has two steps. First a peer has to be introduced, by a stream to it or by the
+membership. Its datagrams could still have been recorded before this node started, so they are
+dropped until the peer is proven, that is, has echoed the nonce of a challenge.
 
 Spec: protocol/spec/sealing.md, "Datagrams"; protocol/spec/membership.md, P1 and P4.
 """
@@ -48,8 +49,7 @@ BURST_MAX: Final = 64
 """The number of datagrams to read before other sockets get their turn."""
 
 RECEIVE_BUFFER_BYTES: Final = 1 << 20
-"""The receive buffer requested from the kernel, so that no burst is lost while the event loop is
-busy."""
+"""The receive buffer to ask the kernel for, so that a busy event loop loses no burst."""
 
 NONCE_BYTES: Final = 8
 """The size of a challenge's nonce; there is a new one for each start of each peer."""
@@ -58,9 +58,10 @@ CHALLENGES: Final[frozenset[type]] = frozenset({Challenge, ChallengeAnswer})
 """Messages that must be alone in their datagram."""
 
 _ARRAY_HEADER_BYTES_MAX: Final = 3
+"""The largest MessagePack array header that can precede the messages of a datagram."""
 
 Arrived = Callable[[NodeName, BootId, Address, tuple[Message, ...]], None]
-"""Handles the sender, its boot id, the address that the datagram came from, and its messages."""
+"""A callback for a datagram: its sender, the sender's boot id, its source address, its messages."""
 
 
 class DatagramPort:
@@ -82,15 +83,16 @@ class DatagramPort:
         self._opener = opener
         self._counters = counters
         self._nonces: dict[tuple[NodeName, BootId], int] = {}
+        """The nonce of each unanswered challenge, by the peer's name and boot id."""
         self._latest: dict[Address, bytes] = {}
         """The plaintext of the last datagram to each address, for `_repeat`."""
 
     def introduce(self, name: NodeName, boot_id: BootId) -> None:
-        """Accept datagrams of a member started as `boot_id`, once it has answered a challenge."""
+        """Accept datagrams from the process `boot_id` of a member, once it answers a challenge."""
         self._opener.introduce(name, boot_id)
 
     def set_keyring(self, keyring: Keyring) -> None:
-        """Seal with the first secret of `keyring` from now on, and open with all of them."""
+        """Encrypt with the first secret of `keyring` from now on, and decrypt with all of them."""
         self._sealer.set_keyring(keyring)
         self._opener.set_keyring(keyring)
 
@@ -98,41 +100,44 @@ class DatagramPort:
         """Return a sealed datagram with one message, to be sent soon by other code."""
         return self._seal(encode([message]))
 
-    def _seal(self, plain: bytes) -> bytes:
+    def _seal(self, plaintext: bytes) -> bytes:
+        # The sealer skips counters after a jump of the clock, so that a machine which was restored
+        # from a snapshot does not reuse a nonce.
         self._sealer.note_time(time.time())
-        return self._sealer.seal(plain)
+        return self._sealer.seal(plaintext)
 
     def send(self, to: Address, messages: tuple[Message, ...]) -> None:
         """Send `messages`, in as many datagrams as they need."""
         batch: list[bytes] = []
-        room = DATAGRAM_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
+        free_bytes = DATAGRAM_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
         for encoded in map(encode_message, messages):
-            if batch and len(encoded) > room:
+            if batch and len(encoded) > free_bytes:
                 self._send_batch(to, batch)
                 batch = []
-                room = DATAGRAM_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
+                free_bytes = DATAGRAM_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
             batch.append(encoded)
-            room -= len(encoded)
+            free_bytes -= len(encoded)
         self._send_batch(to, batch)
 
     def _send_batch(self, to: Address, batch: list[bytes]) -> None:
-        plain = join(batch)
-        keep_newest(self._latest, to, plain, REPLAY_SENDERS_MAX)
-        self._send_plain(to, plain)
+        plaintext = join(batch)
+        keep_newest(self._latest, to, plaintext, REPLAY_SENDERS_MAX)
+        self._send_plain(to, plaintext)
 
-    def _send_plain(self, to: Address, plain: bytes) -> None:
+    def _send_plain(self, to: Address, plaintext: bytes) -> None:
         try:
-            self._socket.sendto(self._seal(plain), (to.host, to.port))
-        except OSError:  # full, unreachable, or an ICMP error for an earlier datagram
+            self._socket.sendto(self._seal(plaintext), (to.host, to.port))
+        except OSError:  # A full buffer, no route, or an ICMP error for an earlier datagram.
             self._counters.datagrams_unsent += 1
         else:
             self._counters.datagrams_sent += 1
 
     async def run(self, reactor: Reactor, arrived: Arrived) -> None:
-        """Receive until cancelled, then close the socket; a bug costs one datagram."""
+        """Receive until cancelled, then close the socket; a bug only loses the current datagram."""
 
         def on_event(_: int) -> None:
-            # If idle, read only once: the reactor reports further datagrams, which saves an EAGAIN.
+            # If this is the reactor's only event, the node is probably idle, so read only once.
+            # That saves an EAGAIN, and the reactor reports any further datagram.
             try:
                 for _ in range(BURST_MAX if reactor.events > 1 else 1):
                     if not self._receive(arrived):
@@ -148,14 +153,16 @@ class DatagramPort:
             finally:
                 reactor.unregister(descriptor)
 
-    def _receive(self, arrived: Arrived) -> bool:
+    def _receive(self, on_datagram: Arrived) -> bool:
         """Receive one datagram; return False if there is none."""
         try:
+            # One extra byte lets an oversized datagram be recognised, and refused.
             datagram, source = self._socket.recvfrom(DATAGRAM_BYTES_MAX + 1)
         except BlockingIOError:
             return False
         except OSError:  # This is an ICMP error for an earlier datagram of this node.
             return True
+
         try:
             opened = self._opener.open(datagram)
             messages = decode(opened.plain, self._counters.count_unknown)
@@ -165,13 +172,15 @@ class DatagramPort:
         except WireError:
             self._counters.datagrams_refused["messages"] += 1
             return True
+
         kinds = set(map(type, messages))
         if not kinds <= DATAGRAM_MESSAGES or (kinds & CHALLENGES and len(messages) > 1):
             self._counters.datagrams_refused["messages"] += 1
             return True
+
         if opened.is_proven and kinds.isdisjoint(CHALLENGES):
             self._counters.datagrams_received += 1
-            arrived(opened.sender, opened.boot_id, Address(source[0], source[1]), messages)
+            on_datagram(opened.sender, opened.boot_id, Address(source[0], source[1]), messages)
         else:
             self._prove(opened, Address(source[0], source[1]), messages)
         return True
@@ -179,7 +188,7 @@ class DatagramPort:
     def _prove(
         self, opened: OpenedDatagram, source: Address, messages: tuple[Message, ...]
     ) -> None:
-        """Handle a challenge, its answer, or a datagram that may have been recorded."""
+        """Handle a challenge, its answer, or an unproven peer's datagram, which may be a replay."""
         match messages:
             case (Challenge(nonce),):
                 # A recorded challenge is answered too: its nonce is no longer of use to anyone.
@@ -190,38 +199,42 @@ class DatagramPort:
                 self._counters.datagrams_received += 1
                 self._opener.prove(opened.sender, opened.boot_id, counter=opened.counter)
             case (ChallengeAnswer(),) if opened.is_proven:
-                self._counters.datagrams_received += 1  # an earlier copy of the challenge
+                # This answers a duplicate of a challenge that has been answered already.
+                self._counters.datagrams_received += 1
             case _:
                 self._counters.datagrams_refused["unproven"] += 1
                 self._challenge(opened, source)
 
     def _challenge(self, opened: OpenedDatagram, source: Address) -> None:
-        """Ask for proof, with one datagram for each received, so that this node floods nobody."""
-        who = (opened.sender, opened.boot_id)
-        if who not in self._nonces:
+        """Send one challenge for each datagram received, so that this node floods nobody."""
+        peer_boot = (opened.sender, opened.boot_id)
+        if peer_boot not in self._nonces:
             nonce = int.from_bytes(secrets.token_bytes(NONCE_BYTES), "big")
-            keep_newest(self._nonces, who, nonce, REPLAY_SENDERS_MAX)
-        self._send_plain(source, encode([Challenge(self._nonces[who])]))
+            keep_newest(self._nonces, peer_boot, nonce, REPLAY_SENDERS_MAX)
+        self._send_plain(source, encode([Challenge(self._nonces[peer_boot])]))
 
     def _repeat(self, to: Address) -> None:
         """Resend the latest datagram, which the peer dropped before its challenge was answered."""
-        if (plain := self._latest.pop(to, None)) is not None:
-            self._send_plain(to, plain)
+        if (plaintext := self._latest.pop(to, None)) is not None:
+            self._send_plain(to, plaintext)
 
     def _is_awaited(self, opened: OpenedDatagram, nonce: int) -> bool:
         """Return whether `nonce` answers this node's challenge; each answer is accepted once."""
-        who = (opened.sender, opened.boot_id)
-        if self._nonces.get(who) != nonce:
+        peer_boot = (opened.sender, opened.boot_id)
+        if self._nonces.get(peer_boot) != nonce:
             return False
-        del self._nonces[who]
+        del self._nonces[peer_boot]
         return True
 
 
 BACKLOG: Final = 256
+"""The listen backlog of the cluster's TCP port."""
 
 PORT_ATTEMPTS_MAX: Final = 16
-"""The number of attempts to bind with port 0: the free TCP port may be in use for UDP, and then
-another one is tried."""
+"""The most attempts to bind with port 0.
+
+The free TCP port may be in use for UDP, and then another one is tried.
+"""
 
 
 def open_ports(
@@ -236,8 +249,8 @@ def open_ports(
     Raises:
         ListenError: the address cannot be bound; nothing is left open.
     """
-    datagrams, stream = bound or bind_ports(bind)
-    return datagrams, stream, Address(bind.host, stream.getsockname()[1])
+    udp_socket, listener = bound or bind_ports(bind)
+    return udp_socket, listener, Address(bind.host, listener.getsockname()[1])
 
 
 def bind_ports(bind: Address) -> tuple[socket.socket, socket.socket]:
@@ -247,13 +260,14 @@ def bind_ports(bind: Address) -> tuple[socket.socket, socket.socket]:
         ListenError: the address cannot be bound; nothing is left open.
     """
     for attempt in range(1, PORT_ATTEMPTS_MAX + 1):
-        with contextlib.ExitStack() as opened:
+        with contextlib.ExitStack() as cleanup:
             try:
-                stream = opened.enter_context(bind_tcp(bind, may_be_absent=True))
-                address = Address(bind.host, stream.getsockname()[1])
-                datagrams = opened.enter_context(bind_udp(address, may_be_absent=True))
-                stream.listen(BACKLOG)
+                listener = cleanup.enter_context(bind_tcp(bind, may_be_absent=True))
+                address = Address(bind.host, listener.getsockname()[1])
+                udp_socket = cleanup.enter_context(bind_udp(address, may_be_absent=True))
+                listener.listen(BACKLOG)
             except (ListenError, OSError) as error:
+                # Another attempt only helps if the kernel chooses the port.
                 if bind.port or attempt == PORT_ATTEMPTS_MAX:
                     cause = error.__cause__ or error
                     reason = getattr(cause, "strerror", None) or str(cause)
@@ -261,8 +275,8 @@ def bind_ports(bind: Address) -> tuple[socket.socket, socket.socket]:
                         f"cannot bind the cluster address {bind}: {reason}"
                     ) from cause
             else:
-                opened.pop_all()
-                return datagrams, stream
+                cleanup.pop_all()
+                return udp_socket, listener
     raise AssertionError("unreachable")
 
 
@@ -270,21 +284,26 @@ PROBES_MIN: Final = 5
 """A warning is logged after this many probes in a row needed TCP; single datagrams may be lost."""
 
 PROBE_GAP_S_MIN: Final = 0.1
-"""Probes closer together than this were delayed here, and their datagrams may still be unread."""
+"""The least gap between probes that count separately. Closer ones were held up at this node, and
+their datagrams may still be unread.
+"""
 
 REACHABILITY_CHECK: Final = (
     "{} `cluster.advertise`, and that UDP and TCP pass between the nodes, both ways"
 )
+"""The advice in a warning; `{}` stands for the node whose option is to be checked."""
 
 
 class Reachability:
-    """Detects linked peers to or from which no datagrams pass."""
+    """Detects connected peers to or from which TCP works, but no datagrams pass."""
 
     def __init__(self, me: Address) -> None:
         """Store `me`, the address that this node advertises."""
         self._me = me
         self._asked = _Streaks()
+        """The pings of each peer that came over TCP since its last one by UDP."""
         self._answered = _Streaks()
+        """The acks of each peer that came over TCP since its last one by UDP."""
 
     def by_datagram(self, peer: NodeName, messages: Iterable[Message]) -> None:
         """Note `messages` that arrived by datagram."""
@@ -300,11 +319,11 @@ class Reachability:
         """Note `messages` that came over the stream; `address` is what `peer` advertises."""
         for message in messages:
             if isinstance(message, (Ping, Ack)) and message.seq >= FIRST_LEASE_SEQ:
-                continue  # These are only sent by stream, even if datagrams pass.
+                continue  # Pings that renew the quorum lease use TCP, even if datagrams pass.
             if isinstance(message, Ping):
                 # One warning is enough, whichever peer it is about.
-                is_known = self._asked.has_long
-                if self._asked.grow(peer, now) and not is_known:
+                has_warned = self._asked.has_long
+                if self._asked.grow(peer, now) and not has_warned:
                     _log.warning(
                         "UDP from a member does not reach this node at its advertised address",
                         address=str(self._me),
@@ -326,10 +345,11 @@ class Reachability:
 
 
 class _Streaks:
-    """Counts, for each peer, the messages over the stream since its last datagram."""
+    """Counts, for each peer, the messages over TCP since the last one that came by UDP."""
 
     def __init__(self) -> None:
         self._by_peer: dict[NodeName, tuple[int, float]] = {}
+        """The count of each peer, and when it last grew."""
 
     @property
     def has_long(self) -> bool:
@@ -337,7 +357,7 @@ class _Streaks:
         return any(count >= PROBES_MIN for count, _ in self._by_peer.values())
 
     def grow(self, peer: NodeName, now: float) -> bool:
-        """Count one more message; return True if that makes exactly `PROBES_MIN`."""
+        """Count a message, unless it follows too soon; return True on reaching `PROBES_MIN`."""
         count, latest_at = self._by_peer.get(peer, (0, -math.inf))
         if now < latest_at + PROBE_GAP_S_MIN:
             return False

@@ -1,8 +1,8 @@
-"""One established stream to a member: sealed, ordered and batched.
+"""One established TCP connection to a member: encrypted, ordered and batched.
 
-Messages wait in an *outbox*. Everything that is queued at a flush is sent as one sealed frame. A
-peer is disconnected if it does not read until the outbox is full, stalls in the middle of a frame,
-or falls silent; it resumes on a new link.
+Messages wait in an outbox. Everything that is queued at a flush is sent as one sealed (encrypted
+and authenticated) frame, as far as it fits. A peer is disconnected if it does not read until the
+outbox is full, stalls in the middle of a frame, or falls silent; it resumes on a new link.
 
 The reactor reads and writes, over plain TCP or inside TLS, so that no frame costs a task switch. A
 flush writes as much as the kernel accepts. The link's one task only checks timeouts.
@@ -32,17 +32,23 @@ from meshlb.wire.limits import FRAME_PLAIN_BYTES_MAX, MESSAGES_PER_FRAME_MAX
 from meshlb.wire.messages import STREAM_MESSAGES, Message
 
 OUTBOX_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The limit for bytes queued for a peer: twice the deltas of a full replication log, and a pull in
-addition. Beyond it the stream ends, and the peer resumes on a new one."""
+"""The limit for bytes queued for a peer. Beyond it the link closes, and the peer reconnects.
+
+It allows for twice the contents of a full replication log, and for a transfer of the stick table in
+addition.
+"""
 
 OUTBOX_BYTES_LOW: Final = 512 * 1024
-"""Below this the outbox has room for messages that can wait, such as those of a pull."""
+"""The low-water mark: below it the outbox accepts bulk messages, such as a table transfer."""
 
 READ_BYTES: Final = 128 * 1024
 
 KEEPALIVE_S: Final = 4.5
-"""How often an idle link sends an empty batch: twice within `SILENCE_S`. With 32 members these are
-most of an idle node's packets. Probes, not links, determine whether a member is alive."""
+"""How often an idle link sends an empty frame: twice within `SILENCE_S`.
+
+With 32 members these are most of an idle node's packets. SWIM's probes, not links, determine
+whether a member is alive.
+"""
 
 SILENCE_S: Final = 10.0
 """The time without a whole frame after which a link is closed, even if single bytes trickle in."""
@@ -59,13 +65,14 @@ the secret that authenticated the link. `certificate`: this node no longer trust
 certificate."""
 
 _ARRAY_HEADER_BYTES_MAX: Final = 5
+"""The largest MessagePack array header, which precedes the messages of a frame."""
 
 Deliver = Callable[["Link", tuple[Message, ...]], None]
-"""Handles the messages of one frame, or of several that have arrived together."""
+"""A callback for the messages of one frame, or of several that have arrived together."""
 
 
 class Link:
-    """A stream to `peer`. All methods except `run` are synchronous."""
+    """An authenticated TCP connection to `peer`. All methods except `run` are synchronous."""
 
     def __init__(
         self,
@@ -92,8 +99,11 @@ class Link:
         self.peer: Identity = established.peer
         self.name: NodeName = established.peer.name
         self.key_id = established.key_id
+        """The id of the cluster secret that authenticated the handshake."""
         self.dialect = established.dialect
+        """The protocol version and the features that the two sides have negotiated."""
         self._kinds = established.dialect.kinds
+        """The message types that the peer understands."""
         self.dialled = dialled
         self.opened_at = now
         self.is_open = True
@@ -117,11 +127,13 @@ class Link:
         self._now = trio.lowlevel.current_clock().current_time
         self._heard_at = self._sent_at = now
         self._stuck_since = math.inf
+        """When the kernel first accepted only a part of the current frame."""
         self._nap = trio.CancelScope()
+        """The scope in which `_watch_time` sleeps until the next check of the timeouts."""
 
     @property
     def is_low(self) -> bool:
-        """Whether the outbox has room for messages that can wait, such as those of a pull."""
+        """Whether the link is open and below its low-water mark, so it accepts bulk messages."""
         return self.is_open and self.outbox_bytes < OUTBOX_BYTES_LOW
 
     def is_accepted_by(self, tls: MutualTls) -> bool:
@@ -161,12 +173,12 @@ class Link:
             self.outbox_bytes += size_bytes
 
     def send_encoded(self, batch: list[bytes]) -> None:
-        """Do as `enqueue_all` and `flush`; most batches fit a frame, and can skip the outbox."""
-        is_next = self.is_open and not (self._outbox or self._unwritten)
-        if is_next and 0 < len(batch) <= MESSAGES_PER_FRAME_MAX:
-            plain = join(batch)
-            if len(plain) <= FRAME_PLAIN_BYTES_MAX:
-                self._write_frame(plain)
+        """Queue and flush encoded messages; most batches fit one frame, and skip the outbox."""
+        has_no_backlog = self.is_open and not (self._outbox or self._unwritten)
+        if has_no_backlog and 0 < len(batch) <= MESSAGES_PER_FRAME_MAX:
+            plaintext = join(batch)
+            if len(plaintext) <= FRAME_PLAIN_BYTES_MAX:
+                self._write_frame(plaintext)
                 return
         self.enqueue_all(batch)
         self.flush()
@@ -199,6 +211,7 @@ class Link:
         """Move bytes until the link ends, then close the stream and return the reason."""
         self._deliver = deliver
         try:
+            # The read that ended the handshake may have included the first frames.
             self._receive(self._established.rest)
             if self._tls is not None:  # The handshake may have left records in TLS's buffers.
                 self._receive_records(self._tls, b"")
@@ -217,6 +230,7 @@ class Link:
     # Time --------------------------------------------------------------------------------
 
     async def _watch_time(self) -> None:
+        """Check the timeouts, and send keep-alives, until the link closes."""
         while self.is_open:
             with trio.CancelScope(deadline=self._check_time(trio.current_time())) as self._nap:
                 await trio.sleep_forever()
@@ -224,7 +238,7 @@ class Link:
                 self._excuse(trio.current_time())
 
     def _excuse(self, now: float) -> None:
-        """Give the peer a little more time, as this node was suspended."""
+        """Give the peer a little more time, as this process was suspended and could do no I/O."""
         self._heard_at = max(self._heard_at, now - SILENCE_S + GRACE_S)
         if self._unwritten:
             self._stuck_since = max(self._stuck_since, now - STALL_S + GRACE_S)
@@ -237,13 +251,16 @@ class Link:
             if now >= self._stuck_since + STALL_S:
                 self.close("stalled")
         elif now >= self._sent_at + KEEPALIVE_S:
+            # Normally the outbox is empty, so this sends an empty frame as a keep-alive.
             self._write_frame(join(self._next_batch()))
             self.flush()
-        waits_until = (
+
+        write_due_at = (
             self._stuck_since + STALL_S if self._unwritten else self._sent_at + KEEPALIVE_S
         )
-        due_at = min(self._heard_at + SILENCE_S, waits_until)
-        # Check at an earlier tick, when the process is awake anyway; mostly the deadline has moved.
+        due_at = min(self._heard_at + SILENCE_S, write_due_at)
+        # Check a little early, at a periodic tick at which the process is awake anyway. Traffic
+        # has usually moved the deadline by then, which saves a wake-up.
         return next_tick(due_at - 2 * TICK_S) if due_at > now + 2 * TICK_S else due_at
 
     # Reading -----------------------------------------------------------------------------
@@ -269,27 +286,30 @@ class Link:
             self._receive_records(self._tls, chunk)
 
     def _receive_records(self, tls: TlsStream, chunk: bytes) -> None:
+        """Decrypt `chunk` with TLS and deliver the result; close the link if TLS has ended."""
         self._receive(tls.decrypt(chunk))
         if tls.end is not None:
             self.close(tls.end)
 
     def _receive(self, chunk: bytes) -> None:
         """Deliver the messages of the frames that `chunk` completes."""
-        heard: list[Message] = []
+        received: list[Message] = []
         is_malformed = False
         try:
-            for plain in self._established.opener.receive(chunk):
-                messages = decode(plain, self._on_unknown)
+            for plaintext in self._established.opener.receive(chunk):
+                messages = decode(plaintext, self._on_unknown)
                 for message in messages:
                     if type(message) not in STREAM_MESSAGES:
                         raise WireError("received a message that is not allowed on a stream")
-                if self._is_registered:  # Before that, the reactor's time may be long past.
+                # Until the socket is registered, the reactor's cached time may be long past.
+                if self._is_registered:
                     self._heard_at = self._reactor.now
-                heard += messages
+                received += messages
         except (SealError, WireError):
             is_malformed = True
-        if heard and self.is_open:
-            self._deliver(self, tuple(heard))
+        # The frames before a malformed one are valid, so they are delivered first.
+        if received and self.is_open:
+            self._deliver(self, tuple(received))
         if is_malformed:
             self.close("malformed")
 
@@ -297,24 +317,25 @@ class Link:
 
     def _next_batch(self) -> list[bytes]:
         """Take as many messages from the front of the outbox as fit one frame."""
-        room = FRAME_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
+        free_bytes = FRAME_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX
         outbox = self._outbox
-        if self.outbox_bytes <= room and len(outbox) <= MESSAGES_PER_FRAME_MAX:
-            everything = list(outbox)
+        if self.outbox_bytes <= free_bytes and len(outbox) <= MESSAGES_PER_FRAME_MAX:
+            all_messages = list(outbox)
             outbox.clear()
             self.outbox_bytes = 0
-            return everything
+            return all_messages
         batch: list[bytes] = []
-        while outbox and len(outbox[0]) <= room and len(batch) < MESSAGES_PER_FRAME_MAX:
+        while outbox and len(outbox[0]) <= free_bytes and len(batch) < MESSAGES_PER_FRAME_MAX:
             encoded = outbox.popleft()
-            room -= len(encoded)
+            free_bytes -= len(encoded)
             batch.append(encoded)
-        self.outbox_bytes -= FRAME_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX - room
+        # The batch has used the difference between the frame's capacity and what is still free.
+        self.outbox_bytes -= FRAME_PLAIN_BYTES_MAX - _ARRAY_HEADER_BYTES_MAX - free_bytes
         return batch
 
-    def _write_frame(self, plain: bytes) -> None:
-        """Seal and write a frame; if the kernel does not accept all of it, wait for room."""
-        frame = self._established.sealer.seal(plain)
+    def _write_frame(self, plaintext: bytes) -> None:
+        """Encrypt and write a frame; any part that the kernel does not accept is written later."""
+        frame = self._established.sealer.seal(plaintext)
         if self._tls is not None:
             frame = self._tls.encrypt(frame)
         self._sent_at = self._now()

@@ -1,8 +1,9 @@
 """Runs the handshake of two members over a new connection, plain or inside TLS.
 
-`meshlb.wire.handshake` is the protocol. This module does its I/O, turns TLS errors into refusals,
-and can check that the certificate names the peer. A `Judge` callback decides which peers to admit.
-The caller applies timeouts.
+`meshlb.wire.handshake` is the sans-I/O protocol, with an `Initiator` for the node that dials and a
+`Responder` for the node that accepts. This module does its I/O, turns TLS errors into refusals, and
+can check that the certificate names the peer. A `Judge` callback decides which peers to admit. The
+caller applies timeouts.
 
 Spec: protocol/spec/handshake.md.
 """
@@ -33,13 +34,14 @@ READ_BYTES: Final = 1_024
 """The size of a read, which is larger than any message of the handshake."""
 
 Greeting = SecureStream | RefusePeer | PeerRefusal
+"""The outcome of a handshake: success, a refusal by this node, or a refusal by the peer."""
 
 Judge = Callable[[Identity], Refusal | None]
-"""Returns why this node refuses an authenticated peer; None to admit it."""
+"""A callback that returns why this node refuses an authenticated peer; None to admit it."""
 
 
 async def greet(stream: trio.abc.Stream, side: Initiator | Responder, judge: Judge) -> Greeting:
-    """Run this side of the handshake; `judge` decides on the authenticated peer.
+    """Run one side of the handshake; `judge` decides whether to accept the authenticated peer.
 
     Raises:
         WireError: the peer speaks another protocol, or hangs up.
@@ -52,7 +54,7 @@ async def greet(stream: trio.abc.Stream, side: Initiator | Responder, judge: Jud
             match step:
                 case Send(payload):
                     await stream.send_all(payload)
-                case PeerProof(peer):
+                case PeerProof(peer):  # The peer has proven that it holds a cluster secret.
                     if (refusal := judge(peer)) is not None:
                         refused = side.refuse(refusal)
                         await stream.send_all(refused.payload)
@@ -61,6 +63,8 @@ async def greet(stream: trio.abc.Stream, side: Initiator | Responder, judge: Jud
                         accept, established = side.accept()
                         await stream.send_all(accept.payload)
                         return established
+                    # The initiator sends its own proof, and then waits for the responder's
+                    # decision.
                     await stream.send_all(side.confirm().payload)
                 case RefusePeer(_, _, payload):
                     await stream.send_all(payload)
@@ -77,6 +81,7 @@ async def _read(stream: trio.abc.Stream) -> bytes:
 
 
 HELLO: Final = bytes([FrameKind.HELLO])
+"""The first byte of a handshake in the clear, which tells it from a TLS record."""
 
 Greeted = tuple[MemberStream, Greeting]
 """The stream, which is a TLS one if TLS is in use, and the outcome of the handshake on it."""
@@ -91,42 +96,42 @@ class HandshakeChannel:
     async def greet(
         self, raw: trio.SocketStream, side: Initiator | Responder, judge: Judge
     ) -> Greeted:
-        """Run the handshake, see `greet`; refuse a peer that dials without TLS, with the reason."""
+        """Run the handshake; if TLS is required, refuse a peer that dials without it."""
         if self._tls is None:
             return raw, await greet(raw, side, judge)
-        is_dialled = isinstance(side, Responder)
-        if is_dialled and await raw.socket.recv(1, socket.MSG_PEEK) == HELLO:
+        is_server = isinstance(side, Responder)
+        if is_server and await raw.socket.recv(1, socket.MSG_PEEK) == HELLO:
             refused = side.refuse(Refusal.TLS_REQUIRED)
             await raw.send_all(refused.payload)
             return raw, refused
-        context = self._tls.server if is_dialled else self._tls.client
-        stream = TlsStream(raw, context, server_side=is_dialled)
+        context = self._tls.server if is_server else self._tls.client
+        stream = TlsStream(raw, context, server_side=is_server)
         return stream, await _inside_tls(stream, side, self._judge_by_name(stream, judge))
 
     def accepts(self, stream: trio.abc.Stream, name: str) -> bool:
         """Return whether the present certificates still admit the peer that has opened `stream`."""
         return self._tls is None or self._tls.accepts(stream, name)
 
-    def _judge_by_name(self, stream: TlsStream, judge: Judge) -> Judge:
-        """Return a judge that also refuses peers whose certificate does not name them."""
+    def _judge_by_name(self, stream: TlsStream, admit: Judge) -> Judge:
+        """Wrap `admit` so that it also refuses a peer whose certificate lacks its node name."""
         assert self._tls is not None
         if not self._tls.verify_names:
-            return judge
+            return admit
 
-        def judge_named(peer: Identity) -> Refusal | None:
-            return judge(peer) if peer.name in stream.names() else Refusal.CERTIFICATE
+        def admit_if_named(peer: Identity) -> Refusal | None:
+            return admit(peer) if peer.name in stream.names() else Refusal.CERTIFICATE
 
-        return judge_named
+        return admit_if_named
 
 
-async def _inside_tls(stream: TlsStream, side: Initiator | Responder, judge: Judge) -> Greeting:
+async def _inside_tls(stream: TlsStream, side: Initiator | Responder, admit: Judge) -> Greeting:
     """Run the TLS handshake, then that of the members; treat a TLS error as a refusal."""
     try:
         await stream.do_handshake()
-        greeting = await greet(stream, side, judge)
+        outcome = await greet(stream, side, admit)
     except trio.BrokenResourceError as error:
-        greeting = _refusal(error)
-    return _with_names(greeting, stream)
+        outcome = _refusal(error)
+    return _with_names(outcome, stream)
 
 
 def _refusal(error: trio.BrokenResourceError) -> RefusePeer:
@@ -135,18 +140,19 @@ def _refusal(error: trio.BrokenResourceError) -> RefusePeer:
     if failure is None:
         raise error
     reason = Refusal.CERTIFICATE if failure.is_about_certificates else Refusal.NO_TLS
+    # There is no authenticated peer name yet, and no refusal message to send.
     return RefusePeer(reason, None, b"", failure.detail)
 
 
-def _with_names(greeting: Greeting, stream: TlsStream) -> Greeting:
-    """Add the names in the certificate to a refusal that they caused."""
+def _with_names(outcome: Greeting, stream: TlsStream) -> Greeting:
+    """Add the names in the certificate to a refusal that they caused; keep any other outcome."""
     if (
-        not isinstance(greeting, RefusePeer)
-        or greeting.reason is not Refusal.CERTIFICATE
-        or greeting.detail
+        not isinstance(outcome, RefusePeer)
+        or outcome.reason is not Refusal.CERTIFICATE
+        or outcome.detail  # A refusal from a TLS error already has its explanation.
     ):
-        return greeting
+        return outcome
     names = ", ".join(stream.names()) or "nobody"
     return replace(
-        greeting, detail=(f"the certificate of {greeting.claimed_name} was issued for {names}")
+        outcome, detail=(f"the certificate of {outcome.claimed_name} was issued for {names}")
     )

@@ -1,13 +1,13 @@
-"""All streams of a node to other members: accepted or dialled, at most one to each.
+"""All TCP connections of a node to other members: accepted or dialled, at most one to each.
 
-A *link* is a TCP stream whose handshake has authenticated the peer. Both `_dial` and `_accepted`
-run that handshake in `_greet`, and then stay in `_run_link` until the link ends.
+A link (or stream) is a TCP connection whose handshake has authenticated the peer. Both `_dial` and
+`_accepted` run that handshake in `_greet`, and then stay in `_run_link` until the link ends.
 
 * `Links` owns the listening side, dialling, the limits on unfinished handshakes, and which of two
   links to one member stays. It asks `LinkEvents` which peers to admit, and reports what opened,
   closed and arrived.
-* `LinkStreams` holds back the messages of a round until they are flushed. Other senders use
-  the same links, and must not send these messages before the store has committed what led to them.
+* `LinkStreams` buffers the messages of a state machine until it flushes them. They cannot wait in
+  a link's outbox: another sender might flush that before the store has committed what led to them.
 * `LinkRekeying` replaces links that were authenticated by an older secret: one by one while both
   secrets are held, at once when the older one is removed. A link that outlives its secret by
   `REMOVED_S_MAX` is closed.
@@ -68,15 +68,19 @@ Side = TypeVar("Side", bound=Initiator | Responder)
 """A side of the handshake."""
 
 HALF_OPEN_MAX: Final = 64
-"""The number of unfinished handshakes of accepted connections. One more ends the oldest: a normal
-handshake takes milliseconds, so the oldest has stalled."""
+"""The most unfinished handshakes of accepted connections.
+
+One more cancels the oldest: a normal handshake takes milliseconds, so the oldest has stalled.
+"""
 
 DIALS_MAX: Final = 64
-"""The number of dials under way; a further one is dropped, and the dispatcher asks for it again."""
+"""The most dials in progress; a further one is dropped, and the dispatcher asks for it again."""
 
 LINKS_MAX: Final = 1_024
-"""The number of established links, which is more than a cluster may have members. A further one is
-refused (`too-many-connections`)."""
+"""The most established links, which is more than a cluster may have members.
+
+A further one is refused (`too-many-connections`).
+"""
 
 CONNECT_S: Final = 3.0
 
@@ -85,13 +89,17 @@ HANDSHAKE_S: Final = 5.0
 members that dialled each other at the same time, see `losing_link`."""
 
 FAREWELL_S: Final = 1.0
-"""How long a refused peer gets to read the reason."""
+"""How long a refused peer gets to read the reason before its connection is closed."""
 
 
 BRIEF_S: Final = 1.0
 BRIEF_LINKS_MAX: Final = 8
-"""After this many links in a row to one address have each ended within `BRIEF_S`, a dial waits
-that long. The reason does not matter: only one side knows that a frame was malformed."""
+"""The back-off for links that keep failing.
+
+After `BRIEF_LINKS_MAX` links in a row to one address have each ended within `BRIEF_S`, a dial first
+waits for `BRIEF_S`. Any reason for closing counts, because only one side knows if a frame was
+malformed.
+"""
 
 
 class DialFailure(enum.Enum):
@@ -106,10 +114,10 @@ class DialFailure(enum.Enum):
 
 
 class LinkEvents(Protocol):
-    """The owner of `Links`, which answers its questions and is notified of events."""
+    """The owner of `Links`, which decides which peers to admit, and is notified of events."""
 
     def clusters(self) -> tuple[int, ...]:
-        """Return the cluster to which this node belongs; the handshake tells the peer."""
+        """Return the ids of this node's cluster and its predecessors, for the handshake."""
         ...
 
     def admit(self, peer: Identity) -> Refusal | None:
@@ -125,7 +133,7 @@ class LinkEvents(Protocol):
         ...
 
     def outbox_low(self) -> None:
-        """Send messages that were held back, as the outbox of some link has room again."""
+        """Send messages that were held back, as the outbox of some link has space again."""
         ...
 
     def dial_accepted(self, address: Address) -> None:
@@ -133,7 +141,7 @@ class LinkEvents(Protocol):
         ...
 
     def is_synced(self) -> bool:
-        """Return whether this node is in sync; the handshake tells the peer."""
+        """Return whether this node has the whole stick table, for the handshake."""
         ...
 
     def dial_failed(self, address: Address, failure: DialFailure) -> None:
@@ -145,8 +153,8 @@ class LinkEvents(Protocol):
     ) -> None:
         """Note that the handshake of a dial has ended with a refusal by either side.
 
-        `is_peer_synced` is what the peer reported when it refused this node; None if it did not, or
-        if this node refused the peer.
+        If the peer has refused this node, `is_peer_synced` is whether the peer reported that it is
+        in sync. It is None if this node has refused the peer.
         """
         ...
 
@@ -162,6 +170,7 @@ class Credentials:
     me: Identity
     keyring: Keyring
     label: ClusterLabel
+    """A hash of the cluster's name."""
 
 
 class Links:
@@ -181,8 +190,11 @@ class Links:
     ) -> None:
         """Store the dependencies.
 
-        `draw` returns random bytes suitable for keys; without `tls`, streams are plain TCP.
-        `awaited` is this node's address if the machine lacks it; dials fail until it appears.
+        Args:
+            draw: returns the given number of random bytes, suitable for keys.
+            tls: the certificates; None for plain TCP.
+            awaited: this node's cluster address, if the machine does not have it yet. Dials fail
+                until it appears.
         """
         self._awaited = awaited
         self._reactor = reactor
@@ -198,6 +210,7 @@ class Links:
         self._brief_links: dict[Address, int] = {}
         """How many links in a row to each address have ended within `BRIEF_S`."""
         self._renewing: dict[Address, Link] = {}
+        """The links that `renew` is replacing, by the address that is being dialled for that."""
         self._nursery: trio.Nursery | None = None
 
     async def run(
@@ -214,13 +227,14 @@ class Links:
             task_status.started()
 
     def set_keyring(self, keyring: Keyring) -> None:
-        """Use `keyring` in handshakes from now on; close links whose id now names a new secret.
+        """Use `keyring` in handshakes from now on; close links whose key id names another secret.
 
-        Key ids are short, so a thief can craft a secret that has the id of the replacement secret.
+        Key ids are short, so the thief of a secret can craft one that has the id of its
+        replacement.
         """
         for link in self.all():
-            before = self._credentials.keyring.secret(link.key_id)
-            if keyring.secret(link.key_id) not in (None, before):
+            previous_secret = self._credentials.keyring.secret(link.key_id)
+            if keyring.secret(link.key_id) not in (None, previous_secret):
                 link.close("key-removed")
         self._credentials = replace(self._credentials, keyring=keyring)
 
@@ -263,14 +277,16 @@ class Links:
     # Opening -----------------------------------------------------------------------------
 
     async def _dial(self, address: Address) -> None:
+        """Connect to `address`, and run the link until it ends; or report why there is none."""
         try:
             if self._brief_links.get(address, 0) >= BRIEF_LINKS_MAX:
                 await trio.sleep(BRIEF_S)
-            greeted = await self._reach(address)
+            handshake = await self._reach(address)
         finally:
             self._dialling.discard(address)
             self._renewing.pop(address, None)
-        match greeted:
+
+        match handshake:
             case (stream, SecureStream() as established):
                 self._refusals.admitted_by(address)
                 try:
@@ -287,6 +303,7 @@ class Links:
                 self._events.dial_failed(address, failure)
 
     async def _reach(self, address: Address) -> Greeted | DialFailure:
+        """Connect and run the handshake; return its outcome, or why it was not completed."""
         outcome: Greeted | DialFailure = DialFailure.BROKEN
         with self._failures_counted():
             try:
@@ -295,6 +312,7 @@ class Links:
                 )
             except trio.TooSlowError:
                 outcome = DialFailure.SILENT
+                # `_failures_counted` counts the error, and swallows it.
                 raise
             except OSError as error:
                 if _is_refused(error):
@@ -304,34 +322,42 @@ class Links:
 
     async def _connect(self, address: Address) -> trio.SocketStream:
         if self._awaited is not None and not can_bind(self._awaited):
-            # Dialling from another address, a clone of a member's machine would pass for it.
+            # If it dialled from another address, a clone of a member's machine would be taken for
+            # that member.
             raise OSError(errno.EADDRNOTAVAIL, NO_SUCH_ADDRESS)
         with own_time.fail_after(CONNECT_S):
             stream = await trio.open_tcp_stream(address.host, address.port)
         self._events.dial_accepted(address)
         return stream
 
-    async def _greet(self, raw: trio.SocketStream, side: type[Side], judge: Judge) -> Greeted:
-        """Run the handshake, and close the connection unless it establishes a stream."""
-        greeted: Greeted | None = None
-        keyring = self._credentials.keyring
+    async def _greet(
+        self, tcp_stream: trio.SocketStream, side: type[Side], admit: Judge
+    ) -> Greeted:
+        """Run the handshake as `side`, and close the connection unless the handshake succeeds."""
+        handshake: Greeted | None = None
+        initial_keyring = self._credentials.keyring
         try:
             with own_time.fail_after(HANDSHAKE_S):
-                stream, outcome = await self._channel.greet(raw, self._side(side), judge)
+                stream, outcome = await self._channel.greet(tcp_stream, self._side(side), admit)
                 if isinstance(outcome, SecureStream):
+                    # The keyring may have changed while the handshake was waiting.
                     key_id = outcome.key_id
-                    if self._credentials.keyring.secret(key_id) != keyring.secret(key_id):
+                    if self._credentials.keyring.secret(key_id) != initial_keyring.secret(key_id):
                         raise trio.BrokenResourceError("the secret was removed meanwhile")
-                greeted = stream, outcome
-                if side is Responder and isinstance(greeted[1], RefusePeer):
-                    await self._turn_away(raw, greeted[1])
+                handshake = stream, outcome
+                if side is Responder and isinstance(handshake[1], RefusePeer):
+                    await self._turn_away(tcp_stream, handshake[1])
         finally:
-            if greeted is None or not isinstance(greeted[1], SecureStream):
-                await trio.aclose_forcefully(raw)
-        return greeted
+            if handshake is None or not isinstance(handshake[1], SecureStream):
+                await trio.aclose_forcefully(tcp_stream)
+        return handshake
 
     def _judge_dialled(self, peer: Identity) -> Refusal | None:
-        """Refuse a peer that already has a link: several addresses may lead to one member."""
+        """Return why a dialled peer is refused; None to admit it.
+
+        Several addresses may lead to one member, so a peer that already has a link is refused,
+        unless that link is being replaced.
+        """
         current = self._by_name.get(peer.name)
         if (
             current is not None
@@ -342,18 +368,19 @@ class Links:
             return Refusal.LINKED
         return self._events.admit(peer)
 
-    async def _accepted(self, raw: trio.SocketStream) -> None:
-        greeted: Greeted | None = None
+    async def _accepted(self, tcp_stream: trio.SocketStream) -> None:
+        """Run the handshake on an accepted connection, and then the link until it ends."""
+        handshake: Greeted | None = None
         with self._half_opened(), self._failures_counted():
-            greeted = await self._greet(raw, Responder, self._judge_accepted)
-        match greeted:
+            handshake = await self._greet(tcp_stream, Responder, self._judge_accepted)
+        match handshake:
             case (stream, SecureStream() as established):
                 await self._run_link(stream, established, dialled=None)
 
-    async def _turn_away(self, raw: trio.SocketStream, refused: RefusePeer) -> None:
+    async def _turn_away(self, tcp_stream: trio.SocketStream, refused: RefusePeer) -> None:
         """Log a refusal, and give the peer time to read it."""
         self._refusals.refused(
-            _source(raw),
+            _source(tcp_stream),
             refused.reason,
             refused.claimed_name,
             now=trio.current_time(),
@@ -361,17 +388,22 @@ class Links:
         )
         # Closing a socket with unread bytes sends a reset, which can overtake the refusal.
         with trio.move_on_after(FAREWELL_S):
-            await raw.send_eof()
-            while await raw.receive_some(READ_BYTES):
+            await tcp_stream.send_eof()
+            while await tcp_stream.receive_some(READ_BYTES):
                 pass
 
     def _judge_accepted(self, peer: Identity) -> Refusal | None:
-        """Refuse a peer if there are too many links; only an authenticated member learns why."""
+        """Return why a peer that has dialled is refused; None to admit it.
+
+        The limit of links is checked here, after the handshake, so only an authenticated member
+        learns of it.
+        """
         if len(self._by_name) >= LINKS_MAX and peer.name not in self._by_name:
             return Refusal.TOO_MANY
         return self._events.admit(peer)
 
     def _side(self, side: type[Side]) -> Side:
+        """Create the handshake's state machine, with a fresh ephemeral key."""
         return side(
             replace(self._credentials.me, clusters=self._events.clusters()),
             keyring=self._credentials.keyring,
@@ -382,7 +414,7 @@ class Links:
 
     @contextmanager
     def _half_opened(self) -> Iterator[None]:
-        """Limit unfinished handshakes: one too many cancels the oldest."""
+        """Count the block as an unfinished handshake; one too many cancels the oldest."""
         with trio.CancelScope() as scope:
             if self._half_open.add(scope.cancel):
                 self._counters.handshakes_failed["crowded-out"] += 1
@@ -393,7 +425,7 @@ class Links:
 
     @contextmanager
     def _failures_counted(self) -> Iterator[None]:
-        """Count handshakes that fail, which is normal and must not end a task of the node."""
+        """Count and suppress handshake failures, which are normal and must not end a task."""
         try:
             yield
         except trio.TooSlowError:
@@ -414,9 +446,9 @@ class Links:
         link = self._link(stream, established, dialled)
         current = self._by_name.get(link.name)
         if current is not None:
-            ended = losing_link(current, link, me=self._credentials.me.name)
-            ended.close("replaced")
-            if ended is link:
+            loser = losing_link(current, link, me=self._credentials.me.name)
+            loser.close("replaced")
+            if loser is link:
                 return
         self._by_name[link.name] = link
         self._counters.links_opened += 1
@@ -424,14 +456,15 @@ class Links:
             self._events.link_opened(link)
             await link.run(self._events.deliver)
         finally:
-            link.close("broken")
+            link.close("broken")  # This has no effect if the link is already closed.
             self._counters.links_closed[link.close_reason or "shutdown"] += 1
-            if self._by_name.get(link.name) is link:
+            if self._by_name.get(link.name) is link:  # Otherwise a new link has replaced it.
                 del self._by_name[link.name]
                 self._events.link_closed(link)
                 self._note_lifetime(link)
 
     def _note_lifetime(self, link: Link) -> None:
+        """Count a short-lived link towards the back-off of dials; a longer one resets the count."""
         for address in {link.peer.address, link.dialled or link.peer.address}:
             count = self._brief_links.pop(address, 0)
             if trio.current_time() < link.opened_at + BRIEF_S:
@@ -454,21 +487,23 @@ class Links:
 def losing_link(current: Link, new: Link, *, me: NodeName) -> Link:
     """Return which of two links from `me` to one member is closed; that member decides the same.
 
-    If both dialled at the same time, the link that the lower name dialled stays. Otherwise the side
-    that dialled no longer had a link, so the current one is dead.
+    If both sides dialled at the same time, the link that the node with the lower name has dialled
+    stays. Otherwise the side that dialled no longer had a link, so the current one is dead.
     """
-    is_race = (
+    is_simultaneous_dial = (
         current.peer.boot_id == new.peer.boot_id
         and (current.dialled is None) != (new.dialled is None)
         and new.opened_at - current.opened_at <= HANDSHAKE_S
     )
-    if not is_race:
+    if not is_simultaneous_dial:
         return current
-    is_ours_to_dial = me < new.name
-    return current if (new.dialled is not None) == is_ours_to_dial else new
+    has_lower_name = me < new.name
+    is_new_ours = new.dialled is not None
+    return current if is_new_ours == has_lower_name else new
 
 
 def _is_refused(error: OSError) -> bool:
+    # `trio.open_tcp_stream` groups the errors of its attempts in the cause of an `OSError`.
     attempts = error.__cause__
     return isinstance(attempts, ExceptionGroup) and isinstance(
         attempts.exceptions[0], ConnectionRefusedError
@@ -476,6 +511,7 @@ def _is_refused(error: OSError) -> bool:
 
 
 def _source(stream: trio.SocketStream) -> Address:
+    """Return the peer's address for the log; 0.0.0.0:0 if it is no longer known."""
     try:
         host, port = stream.socket.getpeername()[:2]
     except OSError:
@@ -484,30 +520,37 @@ def _source(stream: trio.SocketStream) -> Address:
 
 
 class LinkStreams:
-    """The links as pins and values see them: implements `pins.interfaces.Streams`."""
+    """Buffers the messages of the pins' or the values' state machine until it calls `flush`.
+
+    Implements `pins.interfaces.Streams`.
+    """
 
     def __init__(self) -> None:
         self.links: Links | None = None
-        """None if the node belongs to no cluster."""
+        """The node's links; None if it belongs to no cluster."""
         self._waiting: dict[Link, list[bytes]] = {}
         self._encoded: dict[int, tuple[bytes, Message]] = {}
-        """The waiting messages by their `id`, so that one for several peers is encoded once."""
+        """The encodings of the buffered messages by `id()`, so that one for many peers is encoded
+        once.
+
+        Each message is kept too, so that its `id()` cannot be reused.
+        """
 
     def send(self, peer: NodeName, message: Message) -> None:
-        """Send `message` with the next `flush`; drop it without a link that supports it."""
+        """Send `message` with the next `flush`; drop it unless a link to `peer` supports it."""
         link = None if self.links is None else self.links.to(peer)
         if link is None or not link.supports(type(message)):
             return
-        if (known := self._encoded.get(id(message))) is None:
+        if (cached := self._encoded.get(id(message))) is None:
             try:
-                known = self._encoded[id(message)] = encode_message(message), message
+                cached = self._encoded[id(message)] = encode_message(message), message
             except Exception:
                 abort_after_bug(link)
                 return
-        self._waiting.setdefault(link, []).append(known[0])
+        self._waiting.setdefault(link, []).append(cached[0])
 
     def accepts_more(self, peer: NodeName) -> bool:
-        """Return whether the link to `peer` has room for messages that can wait."""
+        """Return whether the link to `peer` has space for bulk messages, which can wait."""
         link = None if self.links is None else self.links.to(peer)
         return link is not None and link.is_low
 
@@ -529,11 +572,14 @@ class LinkStreams:
 
 
 RENEW_S: Final = 0.5
-"""The pause between replacements while both secrets are held, since each repeats some claims."""
+"""The pause between two replaced links while both secrets are held; each repeats some claims."""
 
 REMOVED_S_MAX: Final = 4.0
-"""How long a link stays after a step has found its secret removed. The manual promises 5 s, which
-includes the waits for that step and for the one that closes the link."""
+"""How long a link may stay after `LinkRekeying.step` has found that its secret was removed.
+
+The manual promises 5 s, which includes the waits for that step and for the one that closes the
+link.
+"""
 
 
 class LinkRekeying:
@@ -543,44 +589,55 @@ class LinkRekeying:
         self._me = me
         self._keys = keys
         self._due: dict[Link, float] = {}
+        """When to close each link whose secret was removed."""
         self._next_at = 0.0
         self._renewed = 0
+        """The number of attempts so far, by which the links are picked in round-robin order."""
         self.is_busy = False
         """Whether the last step has found links to replace."""
 
     def step(self, links: Links, now: float) -> None:
         """Replace or close links that are due; called a few times a second, with monotonic time."""
         keyring = self._keys.keyring
+        # The first secret of the keyring is the one in use.
         stale = [link for link in links.all() if link.key_id != keyring.key_ids[0]]
         self.is_busy = bool(stale)
         if not stale:
             self._due.clear()
             return
+
+        # Links whose secret was removed are all replaced at once, or closed at their deadline.
         removed = [link for link in stale if link.key_id not in keyring.key_ids]
         self._due = {link: self._due.get(link, now + REMOVED_S_MAX) for link in removed}
-        for link, due in self._due.items():
-            if now >= due:
+        for link, close_at in self._due.items():
+            if now >= close_at:
                 link.close("key-removed")
             elif self._is_ours(link):
                 links.renew(link)
-        lasting = [link for link in stale if link not in self._due and self._is_ours(link)]
-        if lasting and now >= self._next_at:
+
+        # The others still have a valid secret, so they are replaced one at a time.
+        still_valid = [link for link in stale if link not in self._due and self._is_ours(link)]
+        if still_valid and now >= self._next_at:
             self._next_at = now + RENEW_S
             self._renewed += 1
-            links.renew(lasting[self._renewed % len(lasting)])
+            links.renew(still_valid[self._renewed % len(still_valid)])
 
     def _is_ours(self, link: Link) -> bool:
-        """Return whether this node has the lower name, and both sides seal with the same secret."""
+        """Return whether it is up to this node to replace `link` now.
+
+        The node with the lower name dials, once both sides encrypt with the same secret.
+        """
         report = self._keys.report(link.name)
-        agreed = report is not None and report.sealing == self._keys.keyring.key_ids[0]
-        return agreed and self._me < link.name
+        uses_same_secret = report is not None and report.sealing == self._keys.keyring.key_ids[0]
+        return uses_same_secret and self._me < link.name
 
 
 REFUSAL_LOG_EVERY_S: Final = 60.0
 
 REFUSING_ADDRESSES_MAX: Final = 1_024
-"""The number of addresses whose last refusal is remembered; the oldest makes room."""
+"""The most addresses whose last refusal is remembered; beyond it the oldest is forgotten."""
 
+# The explanations for the log. A refusal that is not listed here is only counted.
 _MEANING: Final = {
     Refusal.OTHER_SECRET: "this node has none of the cluster's secrets",
     Refusal.OTHER_CLUSTER: "the member belongs to a cluster with a different name",
