@@ -1,9 +1,12 @@
 """Closes tunnels to a backend that their sessions have to leave, so that the clients reconnect.
 
-This happens when an operator drains a backend, or when the pin of a room moves (`room_register`). A
-drain goes in steps: each session key has a *position* from 0 to 65,535, and `close(web1, 16_384)`
-closes about a quarter of web1's tunnels. Such a command lapses unless it is repeated.
-The rebalance of a pool names single sessions instead. These have moved, so its commands stay.
+This happens when an operator drains a backend, when a pool is rebalanced, or when a room (a session
+that many clients share) moves to another backend; see `room_register`.
+
+A drain goes in steps. Each session key maps to a drain position from 0 to 65,535, so
+`close(web1, 16_384)` closes about a quarter of web1's tunnels. Such a command expires unless it is
+repeated. The rebalance of a pool names single sessions instead. These have moved already, so its
+commands do not expire.
 
 A WebSocket gets a Close frame when its backend pauses, or else after one of its next messages. It
 is cut if neither comes in time. Other tunnels are reset, and `end_streams` ends event streams.
@@ -33,13 +36,16 @@ COMMAND_S: Final = 1.0
 """How long a command stays in force, so that closing ends soon after the operator stops it."""
 
 INTERRUPT_S: Final = 0.5
-"""How long a drain waits for a pause of the backend, in which no message would be lost."""
+"""How long a drain waits for a WebSocket's backend to pause, so that no message is lost.
+
+After that, the Close frame follows the next complete message.
+"""
 
 CUT_S: Final = 10.0
 """How long a drain waits for the end of a message, such as a large one to a slow client."""
 
 ROOM_CUT_S: Final = 0.5
-"""Replaces `CUT_S` when a room has moved: until they reconnect, its clients miss messages."""
+"""Replaces `CUT_S` when a room has moved, as its clients miss messages until they reconnect."""
 
 
 IsLeaving = Callable[[SessionKey | None, object], bool]
@@ -47,11 +53,16 @@ IsLeaving = Callable[[SessionKey | None, object], bool]
 
 
 class _ClosingTimes(NamedTuple):
+    """The schedule for closing one tunnel; times are on trio's clock."""
+
     quiet_s: float
-    """How long the backend has to be silent."""
+    """How long a WebSocket's backend has to be silent before the Close frame is sent."""
     interrupt_at: float
+    """When to stop waiting for that pause, and to look for the end of a message as well."""
     cut_at: float
+    """When to close the tunnel in any case."""
     lapses_at: float
+    """When the command expires. A WebSocket that has had no Close frame by then stays open."""
 
 
 class BackendClosing:
@@ -63,7 +74,10 @@ class BackendClosing:
         tunnels: Tunnels,
         end_streams: Callable[[Backend, IsLeaving], None] = lambda backend, is_leaving: None,
     ) -> None:
-        """Close nothing until `close`; the caller runs `run`."""
+        """Begin without commands; the caller starts `run` in a task.
+
+        `end_streams` ends those event streams of a backend that its second argument selects.
+        """
         self._reactor = reactor
         self._tunnels = tunnels
         self._end_streams = end_streams
@@ -72,11 +86,12 @@ class BackendClosing:
         self._has_command = trio.Event()
 
     def close(self, backend: Backend, upto: int, keys: Collection[SessionKey] = ()) -> None:
-        """Close the tunnels to `backend` with a position below `upto`, or with one of `keys`."""
+        """Close the tunnels to `backend` with a drain position below `upto`, or one of `keys`."""
 
         def is_leaving(key: SessionKey | None, connection: object) -> bool:
             return key in keys or (upto > 0 and position(key, connection) < upto)
 
+        # The last step of a drain covers all positions, and accepts a shorter pause.
         quiet_s = QUIET_S if upto < POSITIONS else QUIET_LATE_S
         now = trio.current_time()
         lapses_at = math.inf if keys else now + COMMAND_S
@@ -84,21 +99,23 @@ class BackendClosing:
         self._reactor.update_time()
         self._end_streams(backend, is_leaving)
 
-        def schedule_if_leaving(found: Tunnel | NativeClient) -> None:
-            tunnel = tunnel_of(found)
+        def schedule_if_leaving(candidate: Tunnel | NativeClient) -> None:
+            tunnel = tunnel_of(candidate)
             if tunnel is not None and is_leaving(tunnel.key, tunnel):
                 self._schedule_closing(tunnel, times)
 
-        in_c = []
-        for found in self._tunnels.to(backend):
-            if isinstance(found, Tunnel):
-                schedule_if_leaving(found)
+        # Turning a tunnel of the C code into a Python object is work, so select the likely ones
+        # first, and convert them in batches.
+        native_tunnels = []
+        for candidate in self._tunnels.to(backend):
+            if isinstance(candidate, Tunnel):
+                schedule_if_leaving(candidate)
                 continue
-            key = self._tunnels.native.key_of(found)
-            # Without a key, only the Python object has a position.
-            if (key is None and upto > 0) or is_leaving(key, found):
-                in_c.append(found)
-        self._reactor.in_turns(in_c, schedule_if_leaving)
+            key = self._tunnels.native.key_of(candidate)
+            # Without a key, the position depends on the Python object, which does not exist yet.
+            if (key is None and upto > 0) or is_leaving(key, candidate):
+                native_tunnels.append(candidate)
+        self._reactor.in_turns(native_tunnels, schedule_if_leaving)
 
     def close_quickly(self, tunnel: Tunnel) -> None:
         """Close a tunnel of a room that has moved, without waiting for a pause."""
@@ -106,7 +123,8 @@ class BackendClosing:
         self._schedule_closing(
             tunnel, _ClosingTimes(QUIET_LATE_S, now, now + ROOM_CUT_S, now + COMMAND_S)
         )
-        self._closing.hurry(tunnel, now + ROOM_CUT_S)  # The server saves once all have left.
+        # The old server saves the room only once all its clients have left.
+        self._closing.hurry(tunnel, now + ROOM_CUT_S)
 
     def _schedule_closing(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
         """Schedule the closing of a tunnel; a repeated command can postpone only `lapses_at`."""
@@ -119,7 +137,7 @@ class BackendClosing:
         while True:
             await self._has_command.wait()
             while self._due or self._closing.unanswered:
-                self._reactor.update_time()  # Its clock stands still between events.
+                self._reactor.update_time()  # The reactor's cached time advances only at events.
                 self._closing.end_unanswered()
                 for _ in range(0, len(self._due), EXAMINED_MAX):
                     self._sweep()
@@ -128,6 +146,7 @@ class BackendClosing:
             self._has_command = trio.Event()
 
     def _sweep(self) -> None:
+        """Advance the closing of the first `EXAMINED_MAX` tunnels; unfinished ones queue again."""
         for tunnel in list(islice(self._due, EXAMINED_MAX)):
             times = self._due.pop(tunnel)
             try:
@@ -139,7 +158,11 @@ class BackendClosing:
                 abort_after_bug(tunnel)
 
     def _cut(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
-        """Let the bytes that are on their way arrive first, because a reset discards them."""
+        """Reset a tunnel that is not a WebSocket, or queue it again.
+
+        A reset discards the bytes that are still on their way, so wait for those while there is
+        time.
+        """
         if trio.current_time() >= min(times.cut_at, times.lapses_at):
             tunnel.cut()
         elif not tunnel.owes_bytes:
@@ -148,6 +171,7 @@ class BackendClosing:
             self._due[tunnel] = times
 
     def _close_websocket(self, tunnel: Tunnel, times: _ClosingTimes) -> None:
+        """Send a Close frame if the backend pauses; else give up, cut or wait, as `times` says."""
         closing = self._closing
         now = trio.current_time()
         if closing.ask(tunnel, quiet_s=times.quiet_s):
@@ -163,7 +187,10 @@ class BackendClosing:
 
 
 def position(key: SessionKey | None, connection: object) -> int:
-    """Return the session's position in a drain; without a key, derive one from `connection`."""
+    """Return a session's drain position; a drain closes lower positions first.
+
+    Without a key, the position is a hash of the identity of `connection`.
+    """
     if key is None:
         return zlib.crc32(id(connection).to_bytes(8)) % POSITIONS
     return position_of(key)
@@ -176,4 +203,4 @@ def leads_to(tunnel: Tunnel, ips: tuple[str, ...]) -> bool:
     try:
         return ips == ALL_ADDRESSES or address_pair_of(tunnel.upstream.fd)[0].host in ips
     except OSError:
-        return True
+        return True  # The address cannot be read, so it may be one of them.

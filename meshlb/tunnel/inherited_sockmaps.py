@@ -1,9 +1,9 @@
 """Continues the tunnels that releases up to 0.5.0 had in their kernel relay.
 
 That relay put the sockets of a tunnel into a BPF sockmap. Before an upgrade, the old process makes
-its program pass all bytes to user space, and sends the descriptors of its maps. A socket that left
-the sockmap would lose its unread bytes, so this process keeps the maps open until their last tunnel
-has ended, and sends them on in the next upgrade. None of this needs bpf(2) or a capability.
+its BPF program pass all bytes to user space, and sends the descriptors of its maps. A socket that
+left the sockmap would lose its unread bytes, so this process keeps the maps open until their last
+tunnel has ended, and sends them on in the next upgrade. None of this needs bpf(2) or a capability.
 """
 
 import mmap
@@ -24,7 +24,7 @@ from meshlb.tunnel.tunnel import SockmapSlot, TunnelEnd, TunnelState
 log = structlog.get_logger()
 
 _ROW: Final = struct.Struct("=8xQ32x")
-"""The program's counters for one socket, of which only the passed bytes are read."""
+"""The BPF program's counters for one socket; only the bytes passed to user space are read."""
 
 
 def name_to_send(name: str) -> str:
@@ -41,10 +41,10 @@ def original_name(sent: str) -> str:
 
 
 class Sockmap:
-    """The maps of one kernel relay; they are closed when the last reference to this object goes.
+    """The BPF maps of one kernel relay; they are closed when this object is garbage-collected.
 
     Attributes:
-        pairs_max: how many tunnels the maps have room for.
+        pairs_max: how many tunnels, each a pair of sockets, the maps can hold.
         files: the descriptors of the maps; the second one has the counters.
         has_tunnels: whether this process has adopted one of their tunnels.
     """
@@ -62,24 +62,24 @@ class Sockmap:
             weakref.finalize(self, opened.pop_all().close)
 
     def passed_bytes(self, slot: int) -> int:
-        """Return how many bytes the program has passed to user space from the socket at `slot`."""
+        """Return how many bytes the BPF program has passed to user space for socket `slot`."""
         passed: int = _ROW.unpack_from(self._rows, slot * _ROW.size)[0]
         return passed
 
 
 class SockmapEnd(TunnelEnd):
-    """An end whose socket is in a sockmap, where received bytes wait in a separate queue."""
+    """A tunnel end whose socket is in a sockmap, where received bytes wait in a separate queue."""
 
     __slots__ = ("_read_bytes", "_slot", "_sockmap")
 
     _read_bytes: int
-    """How many of the passed bytes this process and earlier ones have read."""
+    """How many of the bytes passed to user space this process and earlier ones have read."""
     _slot: SockmapSlot
     _sockmap: Sockmap
 
     @classmethod
     def inherited(cls, reactor: Reactor, state: TunnelState, sockmap: Sockmap) -> Self:
-        """Do as `adopted`, for a socket in `sockmap`."""
+        """Return an end that another process has sent, and whose socket is in `sockmap`."""
         assert state.slot is not None
         if not sockmap.has_tunnels:
             sockmap.has_tunnels = True
@@ -87,7 +87,9 @@ class SockmapEnd(TunnelEnd):
                 "tunnels from the old process's kernel relay can repeat bytes; reconnect them"
             )
         end = cls.adopted(reactor, state)
-        end._sockmap, end._slot, end._read_bytes = sockmap, state.slot, state.slot.read_bytes
+        end._sockmap = sockmap
+        end._slot = state.slot
+        end._read_bytes = state.slot.read_bytes
         return end
 
     def state_to_move(self) -> TunnelState:
@@ -97,12 +99,12 @@ class SockmapEnd(TunnelEnd):
 
     @property
     def may_rest(self) -> bool:
-        """False, because a tunnel at rest would forget the sockmap."""
+        """False, as a hibernating tunnel keeps only descriptors, and would lose the sockmap."""
         return False
 
     @property
     def may_splice(self) -> bool:
-        """False, because splice(2) does not see the separate queue."""
+        """False, because splice(2) does not see the sockmap's separate queue."""
         return False
 
     @property
@@ -121,18 +123,20 @@ class SockmapEnd(TunnelEnd):
     def _end(self) -> None:
         if self._is_all_read:
             super()._end()
-        else:  # The kernel may report the FIN before the last bytes, and has no event for these.
+        else:
+            # The kernel may report the FIN before the last bytes, and raises no event for those.
+            # So stop reading, and let `check_deadline` try again.
             self.watch_reading(False)
             self.check_at(self._reactor.now)
 
     def check_deadline(self, now: float) -> None:
-        """Read again after a FIN that came too early."""
+        """Resume reading after a FIN that came too early, if the other end can take bytes."""
         if self.closed or self.ended:
             return
         if not (self.peer.backlog or self.peer.deaf or self.peer.lost):
             self.watch_reading(True)
 
     def attach(self) -> None:
-        """Undo `detach`, during which a check may have been skipped."""
+        """Undo `detach`, and schedule `check_deadline`, which may have been skipped meanwhile."""
         super().attach()
         self.check_at(self._reactor.now)

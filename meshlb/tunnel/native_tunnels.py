@@ -1,12 +1,12 @@
-"""Keeps track of the tunnels that the C fast path relays ("owns") without Python objects.
+"""Keeps track of the tunnels that the C fast path relays without Python objects.
 
 Such a tunnel is only a struct (`proxy/native/clients/relay.h`). Tunnels with the same backend and
 settings share a `TunnelPlan`, where the C code reads time-outs and adds up bytes. `sum_up` moves
 those sums to the metrics. Only when Python has to act on a tunnel does `adopt` build a `Tunnel`.
 
-*Evidence* (`seen`) is a bit mask of which side has sent bytes or closed. To *judge* a tunnel is to
-count it as served or failed by that mask; see `opening`. A *room* is a session key that many
-clients share; see `room_register`. The `host` is the listener that has accepted the client.
+A tunnel's event flags record which sides have sent bytes or closed. They decide whether it counts
+as served or failed; see `opening`. If many clients share its session key, the tunnel belongs to a
+room; see `room_register`.
 """
 
 import socket
@@ -40,33 +40,40 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.outcome import HealthSignal
 
 SPLICED_FROM_BYTES: Final = 16 * READ_BYTES
-"""After this much bulk data Python takes over and splices; less is not worth making objects."""
+"""The amount of bulk data after which Python takes a tunnel over, in order to use splice(2).
+
+For less data, creating the Python objects does not pay off.
+"""
 
 UNLOGGED_MAX: Final = 32
 """The most ended tunnels that wait to be logged; lines are much cheaper to format in a batch."""
 
 SPARE_PLANS_MAX: Final = 128
-"""How many unused plans may pile up before `sum_up` runs; at least as many as are in use."""
+"""How many unused plans may pile up before `sum_up` drops them; more if more are in use."""
 
 BareSocket = socket.socket | int
 """A socket as the C code holds it: a `TlsChannel`, or else only the descriptor."""
 
 
 class TunnelHistory(NamedTuple):
-    """What the C code knows of one tunnel."""
+    """The record that the C code has kept of one tunnel."""
 
     key: SessionKey | None
+    """The tunnel's session key; None if it has none."""
     origin: Any
-    """What access rules know of its client, or the raw form that `TunnelPlan.describe` converts."""
+    """The client's credentials for access rules, or a raw form for `TunnelPlan.describe`."""
     tally: TunnelTally | None
-    """The access log's figures from before C took over; None if unlogged or left to `describe`."""
+    """The access-log data from before the C code took over.
+
+    None if the tunnel is not logged, or if `TunnelPlan.describe` creates the tally.
+    """
     began_at: float
     wait_s: float
     """For how long the client has waited for its backend since `began_at`."""
     received_bytes: int
     sent_bytes: int
     seen: int
-    """The evidence for its outcome, in bits of `opening`."""
+    """The event flags that decide its outcome; `opening` defines the bits."""
 
 
 class Registry(Protocol):
@@ -105,14 +112,17 @@ class TunnelPlan:
     """The settings that a group of tunnels shares, in a form that C reads, and C's counters.
 
     Attributes:
+        host: the listener that has accepted the clients.
         tunnels: the open tunnels of the group.
-        backend: the backend, or the endpoint of it, that they lead to.
-        is_shared: whether all of them are in the `RoomRegister`.
-        active_s, dropped: the seconds in which the backend has sent bytes, and the WebSockets that
-            it has closed on its own; see `comparison.Tally`.
-        evidence: maps a mask of `opening` bits to the number of uncounted tunnels with that mask.
-        address, connect_s, short_of_ports_until, take_back: set if the C code also connects; see
-            `proxy.listeners.tcp_plan`.
+        backend: the backend, or the address of its host name, that they lead to.
+        is_shared: whether they belong to rooms, so that all of them are in the `RoomRegister`.
+        active_s: the number of seconds in which the backend has sent bytes.
+        dropped: how many WebSockets the backend has closed on its own. Rollouts compare this and
+            `active_s` between backends; see `comparison.Tally`.
+        evidence: for each combination of event flags (see `opening`), the number of tunnels with
+            those flags whose outcome has not been counted yet.
+        address, connect_s, short_of_ports_until, take_back: set if the C code also connects to the
+            backend; see `proxy.listeners.tcp_plan`.
     """
 
     owner: "OwnedTunnels"
@@ -179,11 +189,11 @@ class TunnelPlan:
         owner.drop_spare_plans()
 
     def describe(self, history: TunnelHistory) -> tuple[Hashable, TunnelTally | None]:
-        """Return what access rules know of the client, and the log tally without C's bytes."""
+        """Return the client's credentials, and the access-log tally without the bytes from C."""
         return history.origin, history.tally
 
     def sum_up(self) -> None:
-        """Move what the C code has counted to the counters."""
+        """Move what the C code has counted for this plan to the process's counters."""
         counters = self.owner.registry.counters
         params = self.params
         counters.connects += self.connects
@@ -194,12 +204,16 @@ class TunnelPlan:
         params.host.count_use(params.backend, "active_s", self.active_s)
         params.host.count_use(params.backend, "dropped", self.dropped)
         self.up_bytes = self.down_bytes = self.connects = self.active_s = self.dropped = 0
-        for seen, times in self.evidence.items() if params.labels else ():
-            age_s = 0.0 if seen & WAS_BRIEF else WAITED_S
-            reason = judge(seen, age_s, is_websocket=params.is_websocket)
-            is_brief = is_cut_short(seen, age_s, is_websocket=params.is_websocket)
-            params.host.tunnel_judged(reason, params.labels, times, is_brief=is_brief)
-            params.host.count_use(params.backend, "websockets", times * params.is_websocket)
+
+        if params.labels:  # Without labels, outcomes are not counted here.
+            for event_flags, tunnel_count in self.evidence.items():
+                # C reports only whether the age was below `WAITED_S`, which is all that matters.
+                age_s = 0.0 if event_flags & WAS_BRIEF else WAITED_S
+                reason = judge(event_flags, age_s, is_websocket=params.is_websocket)
+                is_brief = is_cut_short(event_flags, age_s, is_websocket=params.is_websocket)
+                params.host.tunnel_judged(reason, params.labels, tunnel_count, is_brief=is_brief)
+                websockets = tunnel_count if params.is_websocket else 0
+                params.host.count_use(params.backend, "websockets", websockets)
         self.evidence.clear()
 
     # Calls from the C code
@@ -210,7 +224,7 @@ class TunnelPlan:
         self.backend.outage.end()
 
     def renew(self, key: SessionKey) -> None:
-        """Keep the pins of a tunnel alive."""
+        """Keep the pins (stick-table entries) of a tunnel's session alive."""
         self.owner.registry.renew_pins(key, self.params.ttl_s)
 
     def join_room(self, tunnel: NativeClient) -> None:
@@ -220,7 +234,7 @@ class TunnelPlan:
             self.owner.registry.rooms.join(tunnel, room_backend)
 
     def leave_room(self, tunnel: NativeClient) -> None:
-        """Remove a tunnel from the register, because it ends or goes to Python."""
+        """Remove a tunnel from the `RoomRegister`, because it ends or becomes a Python object."""
         self.owner.registry.rooms.leave(tunnel)
 
     def reset_unclaimed(self, *socks: socket.socket) -> None:
@@ -235,16 +249,21 @@ class TunnelPlan:
         up: tuple[BareSocket, bool],
         progress_at: float,
         renew_at: float,
-        is_judged: bool,
+        is_outcome_counted: bool,
         is_from_backend: int,
         pending: bytes | OSError | None,
     ) -> Tunnel:
-        """Make the objects of a tunnel that the C code gives up.
+        """Build the Python objects for a tunnel that the C code hands over.
 
         Args:
-            fields: those of its `TunnelHistory`.
-            down, up: the socket, and whether its FIN was passed on.
-            is_from_backend, pending: the side and the result of C's last read; None if handled.
+            fields: the fields of its `TunnelHistory`.
+            down, up: for the client and for the backend, the socket, and whether that side's FIN
+                was passed on.
+            progress_at: when the last byte was seen.
+            renew_at: when its pins have to be renewed next.
+            is_outcome_counted: whether its outcome has been counted already.
+            is_from_backend: 1 if `pending` was read from the backend, and 0 if from the client.
+            pending: the result of the C code's last read, if Python still has to handle it.
         """
         socks = socket_of(down[0]), socket_of(up[0])
         registry = self.owner.registry
@@ -261,24 +280,34 @@ class TunnelPlan:
                 )
             ]
             credentials, tally = self.describe(history)
-            seen = history.seen if self.params.labels and not is_judged else None
+            uncounted_flags = (
+                history.seen if self.params.labels and not is_outcome_counted else None
+            )
             tunnel = registry.take_over(
-                self.params, history.key, states, credentials, seen=seen, renew_at=renew_at
+                self.params,
+                history.key,
+                states,
+                credentials,
+                seen=uncounted_flags,
+                renew_at=renew_at,
             )
         except Exception:
-            if len(registry) == tunnels_before:  # A registered tunnel does this when it ends.
+            # A tunnel that was registered before the error cleans up by itself when it ends.
+            if len(registry) == tunnels_before:
                 self.reset_unclaimed(*socks)
                 self.backend.leave()
             raise
+
         try:
             tunnel.began_at = history.began_at
             tunnel.client_sent_last = has_client_sent_last(history.seen)
-            if history.sent_bytes:
+            if history.sent_bytes:  # Only the backend's first bytes show whether it speaks TLS.
                 tunnel.carries_tls = bool(history.seen & CARRIES_TLS)
             tunnel.closing = history.seen & CLOSING
             if tally is not None:
                 tally.add(history.received_bytes, history.sent_bytes, history.seen)
                 tunnel.tally = tally
+
             ends = tunnel.open_ends()
             if pending is not None:
                 ends[is_from_backend].handle_read(pending)
@@ -293,13 +322,14 @@ class TunnelPlan:
 
 @c_struct
 class OwnedTunnels:
-    """All tunnels of one process that the C code owns.
+    """All tunnels of one process that exist only as structs in the C code.
 
     Attributes:
         count, websockets: how many are open, and how many of these are WebSockets.
-        plans: the plans that have had tunnels since the last `sum_up`.
-        in_rooms: the same as `RoomRegister.backend_of`.
-        unlogged: the plan, the history and the time of each ended tunnel that has no line yet.
+        plans: the plans that have had tunnels since the last `sum_up`, as an ordered set.
+        in_rooms: the same dictionary as `RoomRegister.backend_of`, for the C code to read.
+        unlogged: (plan, `TunnelHistory` fields, time of its end) for each tunnel that has ended and
+            has no access-log line yet.
     """
 
     count: int
@@ -329,9 +359,11 @@ class OwnedTunnels:
         self._plans_max = SPARE_PLANS_MAX
 
     def where(self, applies: Callable[[TunnelParams], bool]) -> list[NativeClient]:
-        """Return the tunnels for whose settings `applies` is true, oldest first."""
-        found = [each for plan in self.plans if applies(plan.params) for each in plan.tunnels]
-        return sorted(found, key=attrgetter("began_at"))
+        """Return the tunnels whose parameters satisfy `applies`, oldest first."""
+        matching = [
+            tunnel for plan in self.plans if applies(plan.params) for tunnel in plan.tunnels
+        ]
+        return sorted(matching, key=attrgetter("began_at"))
 
     def key_of(self, tunnel: NativeClient) -> SessionKey | None:
         """Return the session key of a tunnel; None without one, or if C no longer has it."""
@@ -340,13 +372,14 @@ class OwnedTunnels:
 
     async def give_up_in_turns(self) -> None:
         """Convert all tunnels to Python objects, with pauses for other work."""
+        # As a predicate, `bool` selects all tunnels.
         for number, tunnel in enumerate(self.where(bool), 1):
             tunnel.to_python()
             if number % ENDS_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
     def sum_up(self) -> None:
-        """Bring the counters and the access logs up to date."""
+        """Bring the counters and the access logs up to date, and drop plans without tunnels."""
         for plan in self.plans:
             plan.sum_up()
         self.plans = {plan: None for plan in self.plans if plan.tunnels}
@@ -354,7 +387,10 @@ class OwnedTunnels:
         self.write_lines()
 
     def drop_spare_plans(self) -> None:
-        """Keep to `SPARE_PLANS_MAX`; each destination of a forward proxy has a plan."""
+        """Drop the unused plans if too many have piled up; see `SPARE_PLANS_MAX`.
+
+        They pile up at a forward proxy, where each destination has a plan.
+        """
         if len(self.plans) >= self._plans_max:
             self.sum_up()
 
@@ -373,4 +409,4 @@ class OwnedTunnels:
             report_bug("access logs")
 
     def abort(self) -> None:
-        """Do nothing if `write_lines` fails: only lines are lost."""
+        """Do nothing. This is called if `write_lines` raises, which only loses log lines."""

@@ -2,12 +2,13 @@
 
 A tunnel is either a `Tunnel` object or a struct in the C fast path (`native_tunnels`). Its
 `TunnelParams` are its backend and time-outs; its `credentials` are what access rules know about its
-client.
+client. Its pins are its session's entries in the stick table. If many clients share that session,
+as in a chat, the tunnel also belongs to a room; see `room_register`.
 
 A `Tunnel` enters by `start` if it is new, by `adopt` from another process, or by `take_over` from
-the C code, and leaves by `release`. Meanwhile `note` collects *evidence* (`seen`), a bit mask of
-which side has sent bytes or closed. From that, `judge` counts it once as served or failed; see
-`opening`. A *room* is a session key that many clients share, such as the id of a chat.
+the C code, and leaves by `release`. Meanwhile `note` collects its event flags, which record which
+sides have sent bytes or closed. From these, `judge` counts it once as served or failed; see
+`opening`.
 """
 
 from collections import Counter
@@ -65,17 +66,17 @@ def _params_of(
     is_websocket: bool,
     host: TunnelHost,
     labels: str,
-    rule: str,
+    rule_label: str,
 ) -> TunnelParams:
     """Return the parameters of new tunnels; `ttl_s` is None if they have no pins."""
     renew_every_s = idle_s if ttl_s is None else ttl_s / RENEWALS_PER_TTL
     return TunnelParams(
-        backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, labels, rule
+        backend, ttl_s or 0.0, renew_every_s, idle_s, is_websocket, host, labels, rule_label
     )
 
 
 def _retired(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
-    """Return those of `backends` that are retired, by name and address."""
+    """Return those of `backends` that a reload has removed or replaced, by name and address."""
     found: dict[Hashable, list[Backend]] = {}
     for backend in backends:
         if backend.is_retired:
@@ -84,12 +85,12 @@ def _retired(backends: Iterable[Backend]) -> dict[Hashable, list[Backend]]:
 
 
 def tunnel_of(found: Tunnel | NativeClient) -> Tunnel | None:
-    """Return the object of a tunnel; None if it has ended in the C code."""
+    """Return a tunnel as a Python object, converting one of C's; None if it has ended there."""
     return found if isinstance(found, Tunnel) else found.to_python()
 
 
 class Carrier(Protocol):
-    """The HTTP/2 connection of a client that has a tunnel in one of its streams."""
+    """The HTTP/2 connection that carries a client's tunnel in one of its streams."""
 
     fd: int
     closed: bool
@@ -103,11 +104,12 @@ class Tunnels:
 
     Attributes:
         counters: the counters of the process.
-        sockmaps: the inherited sockmaps that are still in use, by name.
-        rooms: the tunnels and streams (SSE, gRPC) that must follow their pin; see `room_register`.
-        native: the tunnels that the C code owns.
+        sockmaps: the BPF sockmaps still in use from releases up to 0.5.0, by name.
+        rooms: the tunnels and streams (SSE, gRPC) that are closed when their session moves to
+            another backend; see `room_register`.
+        native: the tunnels that exist only in the C code.
         params_of, plan_of: cached constructors of `TunnelParams` and `TunnelPlan`.
-        shared: returns the credentials, or equal ones of another tunnel, which saves memory.
+        shared: returns the given credentials, or equal ones of another tunnel, which saves memory.
         carriers: for each tunnel in an HTTP/2 stream, its client's connection.
     """
 
@@ -132,7 +134,7 @@ class Tunnels:
         self.plan_of = lru_cache(PARAMS_MAX)(partial(TunnelPlan, self.native))
         self.shared = lru_cache(PARAMS_MAX)(_itself)
         self._open: dict[Tunnel, int | None] = {}
-        """The tunnels in Python, each with its evidence; None if no outcome is left to count."""
+        """The tunnels in Python, each with its event flags; None if no outcome is left to count."""
         self._by_backend: Counter[Backend] = Counter()
         self._emptied = trio.Event()
         self._emptied.set()
@@ -142,13 +144,14 @@ class Tunnels:
         return len(self._open) + self.native.count
 
     def __iter__(self) -> Iterator[Tunnel]:
-        """Iterate over all tunnels; see `where`."""
-        return self.where(bool)
+        """Iterate over all tunnels, in the order that `where` describes."""
+        return self.where(bool)  # As a predicate, `bool` selects all tunnels.
 
     def where(self, applies: Callable[[TunnelParams], bool]) -> Iterator[Tunnel]:
-        """Iterate over the open tunnels whose parameters satisfy `applies`; some may end meanwhile.
+        """Iterate over the open tunnels whose parameters satisfy `applies`.
 
-        The oldest come first, but those of the C code last: each is converted when it is reached.
+        The Python tunnels come first, then those of the C code, each group oldest first. A C tunnel
+        becomes a Python object when the iteration reaches it. Tunnels may end in the meantime.
         """
         return filter(None, map(tunnel_of, self.find(applies)))
 
@@ -165,7 +168,10 @@ class Tunnels:
 
     def find(self, applies: Callable[[TunnelParams], bool]) -> list[Tunnel | NativeClient]:
         """Like `where`, but leave C's tunnels unconverted; `tunnel_of` converts one."""
-        return [*(each for each in self._open if applies(each.params)), *self.native.where(applies)]
+        return [
+            *(tunnel for tunnel in self._open if applies(tunnel.params)),
+            *self.native.where(applies),
+        ]
 
     def local_host_of(self, tunnel: Tunnel | NativeClient) -> str:
         """Return the IP address that the client of a tunnel has connected to; empty once closed."""
@@ -196,21 +202,26 @@ class Tunnels:
         return counts
 
     def to(self, backend: Backend) -> list[Tunnel | NativeClient]:
-        """Find the tunnels to `backend`, also to a predecessor that a reload has replaced."""
-        same = {backend, *_retired(self._per_backend()).get((backend.name, backend.address), ())}
-        return self.find(lambda params: params.backend in same)
+        """Return the tunnels to `backend`, also those to a predecessor that a reload replaced."""
+        incarnations = {
+            backend,
+            *_retired(self._per_backend()).get((backend.name, backend.address), ()),
+        }
+        return self.find(lambda params: params.backend in incarnations)
 
     def counts(self, pools: Iterable[Pool]) -> Counter[str]:
         """Return the tunnels of each backend that has any, such as `{"app/web1": 3}`; see `to`."""
         per_backend = self._per_backend()
         retired = _retired(per_backend)
-        found = Counter[str]()
-        for pool in pools if per_backend else ():
+        counts = Counter[str]()
+        if not per_backend:
+            return counts
+        for pool in pools:
             for backend in pool.backends.values():
-                same = {backend, *retired.get((backend.name, backend.address), ())}
-                if count := sum(per_backend.get(each, 0) for each in same):
-                    found[f"{pool.name}/{backend.name}"] = count
-        return found
+                incarnations = {backend, *retired.get((backend.name, backend.address), ())}
+                if count := sum(per_backend.get(incarnation, 0) for incarnation in incarnations):
+                    counts[f"{pool.name}/{backend.name}"] = count
+        return counts
 
     def _per_backend(self) -> dict[Backend, int]:
         counts = dict(self._by_backend)
@@ -235,34 +246,41 @@ class Tunnels:
         tally: TunnelTally | None = None,
         needs_object: bool = True,
     ) -> Tunnel | None:
-        """Start a tunnel of two streams, which must not be used afterwards.
+        """Start a tunnel between two streams, which must not be used afterwards.
 
-        The caller has called `backend.enter()`. The backend is recorded as working now, since no
-        response will tell. At its end the tunnel calls `backend.leave()` and notifies `host`, the
-        listener, which uses `credentials` to recheck access. For `labels`, see `TunnelParams`;
-        `seen` says who has sent bytes before the start, in bits of `opening`.
+        The caller has called `backend.enter()`, and the tunnel calls `backend.leave()` at its end.
+        The passive health check counts a success now, since a tunnel has no response to judge by.
+
+        Args:
+            host: the listener, which is notified when the tunnel ends.
+            labels: the labels under which the outcome is counted; see `TunnelParams`.
+            seen: the event flags (see `opening`) for bytes that were sent before the start.
+            credentials: what the listener needs to check the client's access again later.
+            needs_object: whether the caller needs a `Tunnel`, which rules out the C code.
 
         Returns:
-            None if the C code owns the tunnel, which `needs_object` rules out.
+            The tunnel; None if the C code relays it.
         """
         backend.record(HealthSignal.GOOD)
         rule = decision.rule
-        ttl_s, label = (None, "") if rule is None else (rule.ttl_s, rule.label)
+        ttl_s, rule_label = (None, "") if rule is None else (rule.ttl_s, rule.label)
         params = self.params_of(
-            backend.configured_backend, ttl_s, idle_s, is_websocket, host, labels, label
+            backend.configured_backend, ttl_s, idle_s, is_websocket, host, labels, rule_label
         )
         key = decision.key if rule is not None else None
-        kept = self.shared(credentials)
+        interned_credentials = self.shared(credentials)
+
         fast_path = self._reactor.fast_path
         if fast_path and not needs_object and downstream.suits_c and upstream.suits_c:
             plan = self.plan_of(params, backend, tally is not None)
-            ends = downstream.leave_to_c(), upstream.leave_to_c()
-            fast_path.relay(plan, *ends, key, kept, tally, seen)
+            socks = downstream.leave_to_c(), upstream.leave_to_c()
+            fast_path.relay(plan, *socks, key, interned_credentials, tally, seen)
             return None
+
         down = TunnelEnd.of(self._reactor, downstream)
         up = TunnelEnd.of(self._reactor, upstream)
-        tunnel = self._join(params, key, down, up, kept)
-        if labels:
+        tunnel = self._join(params, key, down, up, interned_credentials)
+        if labels:  # Only then is the outcome counted.
             self._open[tunnel] = seen
         if seen:
             tunnel.client_sent_last = has_client_sent_last(seen)
@@ -297,7 +315,11 @@ class Tunnels:
         seen: int | None,
         renew_at: float,
     ) -> Tunnel:
-        """Register a tunnel from the C code, unopened; `seen` is None if its outcome is counted."""
+        """Register a tunnel that the C code hands over; the caller then calls its `open_ends`.
+
+        `states` are its client's and its backend's end. `seen` holds its event flags, or is None if
+        no outcome is left to count.
+        """
         down, up = map(self._end_of, states)
         tunnel = self._join(params, key, down, up, self.shared(credentials), renew_at)
         self._open[tunnel] = seen
@@ -318,6 +340,7 @@ class Tunnels:
         credentials: Hashable,
         renew_at: float | None = None,
     ) -> Tunnel:
+        """Create a tunnel from two ends, and enter it into the tables and counts."""
         tunnel = Tunnel(
             self,
             params,
@@ -339,13 +362,16 @@ class Tunnels:
 
     def outside_rooms(self) -> list[Tunnel]:
         """Return the tunnels in Python that have a session key, but are not in `rooms`."""
-        return [each for each in self._open if each.key and each not in self.rooms.backend_of]
+        return [
+            tunnel for tunnel in self._open if tunnel.key and tunnel not in self.rooms.backend_of
+        ]
 
     def join_room(self, tunnel: Tunnel) -> None:
         """Enter a tunnel that has a session key into `rooms`."""
         assert tunnel.key is not None
         params = tunnel.params
         room_backend = RoomBackend.at(params.backend, tunnel.key, params.rule, params.ttl_s)
+        # The backend has a host name, so also record which of its addresses the tunnel leads to.
         if params.backend.endpoints:
             with suppress(OSError):  # A broken tunnel is about to end.
                 room_backend = room_backend._replace(ip=address_pair_of(tunnel.upstream.fd)[0].host)
@@ -354,37 +380,41 @@ class Tunnels:
     def reroute(self, tunnel: Tunnel) -> None:
         """Have `rooms` close a tunnel with a session key, as its route leads to another pool."""
         if tunnel.key is not None and not tunnel.closed:
-            self.join_room(tunnel)  # It has not joined if its pool is gone.
+            self.join_room(tunnel)  # It is not in `rooms` yet if its pool is gone.
             self.rooms.reroute(tunnel)
 
     def _count(self, params: TunnelParams, change: int) -> None:
+        """Add `change` to the count of WebSockets, or to the listener's count of other tunnels."""
         if params.is_websocket:
             self._websockets += change
         elif count := self._streams_at.pop(params.host, 0) + change:
-            self._streams_at[params.host] = count
+            self._streams_at[params.host] = count  # A listener whose count is 0 stays removed.
 
-    def note(self, tunnel: Tunnel, seen: int) -> None:
-        """Add evidence for the outcome of `tunnel`; `seen` has bits of `opening`."""
-        if (known := self._open.get(tunnel)) is not None:
-            if seen & BACKEND_SENT:
-                known &= ~CLIENT_SENT_LAST
+    def note(self, tunnel: Tunnel, event_flags: int) -> None:
+        """Add event flags (see `opening`) to those that decide the outcome of `tunnel`."""
+        if (old_flags := self._open.get(tunnel)) is not None:
+            if event_flags & BACKEND_SENT:
+                old_flags &= ~CLIENT_SENT_LAST
             # Only the side that has ended first is recorded.
-            self._open[tunnel] = known | (seen & ~ENDED if known & ENDED else seen)
+            new_flags = event_flags & ~ENDED if old_flags & ENDED else event_flags
+            self._open[tunnel] = old_flags | new_flags
 
     def judge(self, tunnel: Tunnel) -> bool:
-        """Count the outcome of `tunnel`; return False if that has been done before."""
-        if (seen := self._open[tunnel]) is not None:
-            self._open[tunnel], params = None, tunnel.params
-            seen |= tunnel.closing
-            reason = judge(seen, tunnel.age_s, is_websocket=params.is_websocket)
-            is_brief = is_cut_short(seen, tunnel.age_s, is_websocket=params.is_websocket)
+        """Count `tunnel` as served or failed; return False if no outcome was left to count."""
+        if (event_flags := self._open[tunnel]) is not None:
+            self._open[tunnel] = None
+            params = tunnel.params
+            event_flags |= tunnel.closing
+            reason = judge(event_flags, tunnel.age_s, is_websocket=params.is_websocket)
+            is_brief = is_cut_short(event_flags, tunnel.age_s, is_websocket=params.is_websocket)
             params.host.tunnel_judged(reason, params.labels, is_brief=is_brief)
             params.host.count_use(params.backend, "websockets", params.is_websocket)
-        return seen is not None
+        return event_flags is not None
 
     def renew(self, tunnel: Tunnel) -> None:
         """Keep the pins of `tunnel` alive: the one to its backend, and the one to its endpoint."""
-        if tunnel.key is not None and tunnel not in self.rooms.backend_of:  # The node renews rooms.
+        # The node's main process renews the pins of rooms.
+        if tunnel.key is not None and tunnel not in self.rooms.backend_of:
             self.renew_pins(tunnel.key, tunnel.params.ttl_s)
 
     def renew_pins(self, session_key: SessionKey, ttl_s: float) -> None:
@@ -395,6 +425,7 @@ class Tunnels:
                 self._table.touch(key, pin, ttl_s)
                 renew_address(self._table, key, pin, self._table_now())
             elif key is session_key:
+                # The pin may exist anyway, since a worker cannot read all pins.
                 self._table.touch_unseen(key, ttl_s)
 
     def release(self, tunnel: Tunnel) -> None:
@@ -419,7 +450,7 @@ class Tunnels:
         await self._emptied.wait()
 
     def cut_all(self) -> None:
-        """Cut every tunnel."""
+        """End every tunnel at once; see `Tunnel.cut`."""
         for tunnel in self:
             tunnel.cut()
         self.native.sum_up()

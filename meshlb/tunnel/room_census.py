@@ -1,9 +1,13 @@
 """Periodically finds tunnels that lead to another backend than their session is pinned to.
 
-Suppose a WebSocket is open to web1, and its pin moves to web2. If the sticky rule has `shared`, the
-`RoomRegister` already has the tunnel. Otherwise this scan adds it, so that the node counts it;
-meshlb's own cookie is skipped, as clients do not share it. When a reload sets `shared`, the scan
-adds all tunnels of the former rule.
+Suppose a WebSocket is open to web1, and its session's pin (stick-table entry) moves to web2. If the
+sticky rule has the option `shared`, the session is a room that many clients share, and the
+`RoomRegister` already has the tunnel. Otherwise this scan adds the tunnel to the register, so that
+the node counts it. Sessions by meshlb's own cookie are skipped, as clients do not share that
+cookie.
+
+When a reload sets `shared` on a rule, the scan adds all tunnels that were opened under the former
+rule.
 """
 
 from collections.abc import Callable
@@ -24,7 +28,7 @@ TUNNELS_PER_S: Final = 100
 
 
 class RoomCensus:
-    """Scans the tunnels of one process in periodic rounds."""
+    """Scans the tunnels of one process periodically."""
 
     def __init__(self, tunnels: Tunnels, table: StickTable, table_now: Callable[[], float]) -> None:
         self._tunnels = tunnels
@@ -33,11 +37,11 @@ class RoomCensus:
         self._is_due = trio.Event()
 
     def expedite(self) -> None:
-        """Begin the next round at once."""
+        """Begin the next scan at once."""
         self._is_due.set()
 
     async def run(self) -> None:
-        """Make rounds until cancelled."""
+        """Scan until cancelled."""
         while True:
             pause_s = max(PAUSE_S_MIN, len(self._tunnels) / TUNNELS_PER_S)
             with trio.move_on_at(next_tick(trio.current_time() + pause_s)):
@@ -47,36 +51,40 @@ class RoomCensus:
             await self._look_at_others()
 
     async def _look_at_native(self) -> None:
+        """Scan the tunnels of the C code, which are grouped into plans by backend and settings."""
         native = self._tunnels.native
-        for plan in [each for each in native.plans if not each.is_shared]:
+        for plan in [candidate for candidate in native.plans if not candidate.is_shared]:
+            # A reload may have set `shared` since the plan was made.
             plan.is_shared = self._is_shared(plan.params)
             if plan.is_shared or self._is_counted(plan.params):
-                for number, client in enumerate(list(plan.tunnels)):
+                for number, tunnel in enumerate(list(plan.tunnels)):
                     if number % EXAMINED_MAX == 0:
                         await trio.lowlevel.checkpoint()
-                    if plan.is_shared or self._seems_apart(native.key_of(client), plan.params):
-                        plan.join_room(client)
+                    if plan.is_shared or self._seems_apart(native.key_of(tunnel), plan.params):
+                        plan.join_room(tunnel)
 
     async def _look_at_others(self) -> None:
         for number, tunnel in enumerate(self._tunnels.outside_rooms()):
             if number % EXAMINED_MAX == 0:
                 await trio.lowlevel.checkpoint()
-            is_apart = self._is_counted(params := tunnel.params) and self._seems_apart(
-                tunnel.key, params
-            )
-            if not tunnel.closed and (is_apart or self._is_shared(params)):
+            params = tunnel.params
+            is_off_pin = self._is_counted(params) and self._seems_apart(tunnel.key, params)
+            if not tunnel.closed and (is_off_pin or self._is_shared(params)):
                 self._tunnels.join_room(tunnel)
 
     def _is_shared(self, params: TunnelParams) -> bool:
         return self._tunnels.rooms.is_shared(params.backend.pool, params.rule)
 
     def _is_counted(self, params: TunnelParams) -> bool:
+        """Return whether the tunnel's sticky rule still exists, and is not meshlb's own cookie."""
         rule = self._tunnels.rooms.find_rule(params.backend.pool, params.rule)
         return rule is not None and rule.by is not StickyBy.COOKIE
 
     def _seems_apart(self, key: SessionKey | None, params: TunnelParams) -> bool:
+        """Return whether the pin of `key` may name another backend than the tunnel leads to."""
         if key is None:
             return False
-        # An earlier process sees no pins, and a worker not all. The main process then decides.
+        # A process that an upgrade has replaced sees no pins, and a worker does not see all. So a
+        # tunnel without a visible pin is reported too, and the main process decides.
         pin = self._table.look_up(key, self._table_now())
         return pin is None or pin.backend != params.backend.name

@@ -1,12 +1,13 @@
-"""Knows which connections of one process belong to which room, and at which backend they are.
+"""Tracks which connections of one process belong to which room, and at which backend they are.
 
-A room is a session key that many clients share, such as the id of a chat. When its pin moves, its
-connections have to be found without looking at all others. So each process keeps them by
-`RoomBackend` (room and backend), and reports their numbers to the node's main process, which
-compares them with the pins (`node.rooms`).
+A room is a session key that many clients share, such as the id of a chat. When its pin (stick-table
+entry) moves, its connections have to be found without looking at all others. So each process groups
+them by `RoomBackend` (room and backend), and reports their numbers to the node's main process,
+which compares them with the pins (`node.rooms`).
 
-The register has all tunnels, streams and unanswered requests of rules with `shared`. Of other rules
-it has only the tunnels that `room_census` has found at another backend than their pin names.
+For sticky rules with the option `shared`, the register has all tunnels, streams and unanswered
+requests. For other rules it has only the tunnels that `room_census` has found at another backend
+than their pin names.
 """
 
 import math
@@ -19,7 +20,7 @@ from meshlb.upstream.backend import Backend, Endpoint
 from meshlb.upstream.pool import Pool
 
 ROWS_MAX: Final = 1_024
-"""The most room backends in one message between two processes."""
+"""The most rows in one `RoomReport`, which is a message between two processes."""
 
 REROUTED: Final = "rerouted"
 """The `RoomBackend.rule` of a connection whose route now leads to another pool. No rule has this
@@ -28,17 +29,22 @@ label, so the connection is closed like that of a removed rule."""
 
 def is_shared_label(label: str) -> bool:
     """Return whether a `KeyRule.label` is that of a rule with `shared`, even of a removed pool."""
+    # A label has two words, and then begins its flags with the digit for `is_shared`.
     return bool(label) and label.split(" ", 2)[-1].startswith("1")
 
 
 class RoomBackend(NamedTuple):
-    """A room and a backend with some of its connections. The `control_channel` carries it."""
+    """A room, together with a backend at which the room has connections.
+
+    It is also sent between processes, over the `control_channel`.
+    """
 
     key: SessionKey
     pool: PoolName
     rule: str
-    """The `KeyRule.label`; empty for a tunnel that a release up to 0.5.1 has opened."""
+    """The sticky rule's `KeyRule.label`; empty for a tunnel opened by a release up to 0.5.1."""
     ttl_s: float
+    """The idle lifetime of the room's pin."""
     backend: BackendName
     address: str
     ip: str
@@ -61,23 +67,25 @@ class RoomBackend(NamedTuple):
 
 
 class RoomReport(NamedTuple):
-    """A process's connection count for each room backend where connections opened or closed."""
+    """A process's current connection counts, for the room backends where they have changed."""
 
     is_first: bool
-    """Whether all earlier reports of that process are void."""
+    """Whether this report starts afresh, so that all earlier reports of the process are void."""
     rows: tuple[tuple[RoomBackend, int], ...]
+    """Each changed room backend, with its number of connections."""
     writing: tuple[RoomBackend, ...] = ()
-    """The room backends among `rows` that have some of the `RoomRegister.writes`."""
+    """The room backends among `rows` with an unanswered write; see `RoomRegister.writes`."""
 
 
 class RoomRegister:
-    """The register of one process.
+    """The connections of one process that belong to rooms.
 
     Attributes:
         backend_of: the `RoomBackend` of each connection; the C code reads it too.
-        writes: the unanswered requests that may be saves, each with when it has to end.
+        writes: the unanswered requests that may be saving data, each with its deadline, which is
+            infinite until one is set.
         find_pool: returns the current pool with a name, if there is one.
-        on_news: called when `take_reports` has something again.
+        on_news: called when `take_reports` has something to report again.
     """
 
     def __init__(self) -> None:
@@ -91,19 +99,22 @@ class RoomRegister:
         self._is_first = False
 
     def find_rule(self, name: PoolName, label: str) -> KeyRule | None:
-        """Return the rule of a connection; None if a reload has changed or removed it."""
+        """Return the pool's sticky rule with `label`; None if a reload changed or removed it."""
         pool = self.find_pool(name)
         return next((rule for rule in pool.rules if rule.label == label), None) if pool else None
 
     def is_shared(self, name: PoolName, label: str) -> bool:
-        """Return whether the rule `label` is `shared`; in a pool with rooms, a removed rule is."""
+        """Return whether connections under the sticky rule `label` of a pool belong to rooms.
+
+        They do if the rule has `shared`. In a pool with rooms, so do those of a removed rule.
+        """
         if (pool := self.find_pool(name)) is None or not pool.has_rooms:
             return label == REROUTED
         rules = (*pool.rules, *pool.chooser.sessions.id_rules)
         return all(rule.is_shared for rule in rules if rule.label == label)
 
     def join(self, connection: object, room_backend: RoomBackend) -> None:
-        """Enter a connection, unless it is there already."""
+        """Add a connection, unless it is registered already."""
         if connection not in self.backend_of:
             self._note_change(room_backend)
             others = self._connections.setdefault(room_backend, set())
@@ -114,7 +125,7 @@ class RoomRegister:
             others.add(connection)
 
     def leave(self, connection: object) -> None:
-        """Remove a connection, if it is there."""
+        """Remove a connection, if it is registered."""
         if (room_backend := self.backend_of.pop(connection, None)) is None:
             return
         self._note_change(room_backend)
@@ -122,32 +133,34 @@ class RoomRegister:
         self._connections[room_backend].remove(connection)
         if not self._connections[room_backend]:
             del self._connections[room_backend]
+            # If the last report had no connections here either, there is nothing to report.
             if not self._changed[room_backend]:
                 del self._changed[room_backend]
 
     def reroute(self, connection: object) -> None:
-        """Have a connection closed, because its route leads to another pool now."""
+        """Mark a connection as `REROUTED`, so that it is closed: its route has another pool now."""
         room_backend = self.backend_of[connection]
-        ends_at = self.writes.get(connection)
+        write_deadline = self.writes.get(connection)
         self.leave(connection)
         self.join(connection, room_backend._replace(rule=REROUTED))
-        if ends_at is not None:
-            self.writes[connection] = ends_at
+        if write_deadline is not None:
+            self.writes[connection] = write_deadline
 
     def begin_write(self, connection: object) -> None:
-        """Note that a request which has joined may be a save, or cannot be repeated."""
+        """Note that a registered request may be saving data, or cannot be repeated."""
         self.writes.setdefault(connection, math.inf)
 
     def end_write(self, connection: object) -> None:
-        """Note that a request has its response, and stays as a stream."""
+        """Note that a request has its response, and stays registered only as a stream."""
         if self.writes.pop(connection, None) is not None:
             self._note_change(self.backend_of[connection])
 
     def connections_at(self, room_backend: RoomBackend) -> list[object]:
-        """Return the tunnels and exchanges at `room_backend`."""
+        """Return the tunnels and HTTP requests at `room_backend`."""
         return list(self._connections.get(room_backend, ()))
 
     def _note_change(self, room_backend: RoomBackend) -> None:
+        """Queue `room_backend` for the next report; call this before its connections change."""
         if not self._changed:
             self.on_news()
         self._changed.setdefault(room_backend, room_backend in self._connections)
@@ -170,5 +183,7 @@ class RoomRegister:
             )
             is_first = self._is_first
             self._is_first = False
-            writing = {self.backend_of[each] for each in self.writes}.intersection(room_backends)
+            writing = {self.backend_of[request] for request in self.writes}.intersection(
+                room_backends
+            )
             yield RoomReport(is_first, rows, tuple(writing))

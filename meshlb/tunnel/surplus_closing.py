@@ -1,12 +1,15 @@
 """Closes some tunnels of a process, so that their clients reconnect and spread over the nodes.
 
-After a node restarts, the others keep its long-lived clients. `core.load.rebalancing` decides how
-many each node sheds. One `close` command is carried out in several passes (*sweeps*).
+After a node restarts, the other nodes keep its long-lived clients. `core.load.rebalancing` decides
+how many tunnels each node sheds. One `close` command is carried out in several sweeps over the
+tunnels.
 
-The oldest go first, so a client that has just come back is the last to be asked again. A tunnel
-stays if its backend no longer serves its sessions, because the client would lose its session.
-Only a WebSocket can be asked to reconnect; any other tunnel is closed while it is silent.
-A tunnel goes last if its client may be waiting for an answer.
+The oldest tunnels go first, so a client that has just reconnected is the last to be closed again. A
+tunnel stays if its backend no longer serves its sessions, because the client would lose its
+session.
+
+Only a WebSocket can be asked to reconnect, by a Close frame. Any other tunnel is closed while it is
+silent, and goes last if its client may be waiting for a response.
 """
 
 import math
@@ -29,7 +32,7 @@ from meshlb.tunnel.websocket_closing import QUIET_S, SWEEP_S, WebSocketClosing
 from meshlb.upstream.backend import Backend
 
 SWEEPS: Final = 10
-"""One command's Close frames are spread over this many sweeps, which last until the next one."""
+"""How many sweeps one command is spread over; together they last until the next command."""
 
 EXAMINED_MAX: Final = 256
 """The most tunnels that one sweep examines, as each takes system calls."""
@@ -38,9 +41,11 @@ EXAMINED_MAX: Final = 256
 def tunnel_kinds(listeners: Iterable[ListenerSettings]) -> dict[str, ConnectionKind]:
     """Return the kind of the tunnels that are not WebSockets, by the name of their listener."""
     return {
-        each.name: ConnectionKind.FORWARD if each.protocol == "forward" else ConnectionKind.TCP
-        for each in listeners
-        if each.protocol != "udp"
+        listener.name: ConnectionKind.FORWARD
+        if listener.protocol == "forward"
+        else ConnectionKind.TCP
+        for listener in listeners
+        if listener.protocol != "udp"
     }
 
 
@@ -53,9 +58,10 @@ class SurplusClosing:
         tunnels: Tunnels,
         listeners: Callable[[], Iterable[ListenerSettings]],
     ) -> None:
-        """Close nothing until `close`; the caller runs `run`.
+        """Begin without commands; the caller starts `run` in a task.
 
-        `listeners` returns the current listeners; clients of a removed one could not reconnect.
+        `listeners` returns the current listeners. The clients of a removed listener could not
+        reconnect.
         """
         self._reactor = reactor
         self._tunnels = tunnels
@@ -68,13 +74,13 @@ class SurplusClosing:
 
     def counts(self) -> Counter[str]:
         """Return the open tunnels that are not WebSockets, by `ConnectionKind`."""
-        found = Counter[str]()
+        counts = Counter[str]()
         if len(self._tunnels) > self._tunnels.websockets:
             kinds = tunnel_kinds(self._listeners())
-            for host, count in self._tunnels.streams_at.items():
-                if host.name in kinds:
-                    found[kinds[host.name].value] += count
-        return found
+            for listener, count in self._tunnels.streams_at.items():
+                if listener.name in kinds:
+                    counts[kinds[listener.name].value] += count
+        return counts
 
     def close(
         self,
@@ -83,22 +89,23 @@ class SurplusClosing:
         *,
         is_serving: Callable[[Backend], bool] = attrgetter("accepts_pinned"),
     ) -> None:
-        """Close this many tunnels of a kind soon, or fewer if too few pause.
+        """Close `count` tunnels of one kind soon, or fewer if too few of them fall silent.
 
         Args:
-            is_serving: returns whether a client that comes back would get this backend again.
+            is_serving: returns whether a client that reconnects would get this backend again.
         """
         kinds = tunnel_kinds(self._listeners())
 
         def may_close(tunnel: Tunnel) -> bool:
             params = tunnel.params
-            of_listener = kinds.get(params.host.name)
-            if kind is not (ConnectionKind.WEBSOCKETS if params.is_websocket else of_listener):
+            listener_kind = kinds.get(params.host.name)
+            if kind is not (ConnectionKind.WEBSOCKETS if params.is_websocket else listener_kind):
                 return False
             # The destinations of a forward proxy are in no pool, and have no state.
-            return of_listener is ConnectionKind.FORWARD or is_serving(params.backend)
+            return listener_kind is ConnectionKind.FORWARD or is_serving(params.backend)
 
-        # The previous command may have a sweep left. More than that must not pile up into a burst.
+        # The previous command may have a sweep left, so its remainder is carried over. The cap
+        # keeps remainders from piling up into a burst.
         self._due = count + (min(self._due, count) if kind is self._kind else 0)
         self._kind = kind
         self._sweeps_left = SWEEPS
@@ -112,19 +119,23 @@ class SurplusClosing:
         while True:
             await self._has_command.wait()
             while self._sweeps_left or self._closing.unanswered:
-                self._reactor.update_time()  # Its clock stands still between events.
+                self._reactor.update_time()  # The reactor's cached time advances only at events.
                 self._tunnels.counters.websockets_rebalanced += self._closing.end_unanswered()
                 if self._sweeps_left:
                     self._sweep()
                 await trio.sleep(SWEEP_S)
-            self._candidates, self._due, self._has_command = iter(()), 0, trio.Event()
+
+            self._candidates = iter(())
+            self._due = 0
+            self._has_command = trio.Event()
 
     def _sweep(self) -> None:
+        """Close this sweep's share of the tunnels. Busy ones go to the end of the queue."""
         self._sweeps_left -= 1
-        left = math.floor(self._due * self._sweeps_left / (self._sweeps_left + 1))
+        for_later_sweeps = math.floor(self._due * self._sweeps_left / (self._sweeps_left + 1))
         examined = islice(filter(self._may_ask, self._candidates), EXAMINED_MAX)
         busy = []
-        while self._due > left and (tunnel := next(examined, None)) is not None:
+        while self._due > for_later_sweeps and (tunnel := next(examined, None)) is not None:
             try:
                 if self._ask(tunnel):
                     self._due -= 1
@@ -138,18 +149,20 @@ class SurplusClosing:
         return self._closing.may_ask(tunnel) if tunnel.params.is_websocket else not tunnel.closed
 
     def _ask(self, tunnel: Tunnel) -> bool:
-        carrier = self._tunnels.carriers.get(tunnel)
-        end = self._closing.ask if tunnel.params.is_websocket else self._close_if_silent
-        if not end(tunnel):
+        """Begin to close `tunnel` if it is silent; return whether it was."""
+        http2_connection = self._tunnels.carriers.get(tunnel)
+        try_close = self._closing.ask if tunnel.params.is_websocket else self._close_if_silent
+        if not try_close(tunnel):
             return False
-        # Otherwise a client with HTTP/2 would come back on its present connection, to this node.
-        if carrier is not None:
-            carrier.send_away()
+        # Send a GOAWAY too, or an HTTP/2 client would reconnect on its present connection, and so
+        # stay at this node.
+        if http2_connection is not None:
+            http2_connection.send_away()
         return True
 
     def _close_if_silent(self, tunnel: Tunnel) -> bool:
         for end in (tunnel.downstream, tunnel.upstream):
-            # An end that has sent its FIN waits for an answer, and then the tunnel ends anyway.
+            # A side that has sent its FIN waits for a response, after which the tunnel ends anyway.
             if end.ended or not end.is_silent_for(QUIET_S):
                 return False
         tunnel.cut()
@@ -158,7 +171,7 @@ class SurplusClosing:
 
 
 def _answered_first(tunnels: Iterable[Tunnel]) -> Iterator[Tunnel]:
-    """Yield `tunnels`, but move up to `EXAMINED_MAX` whose client has spoken last to the end."""
+    """Yield `tunnels`, but put up to `EXAMINED_MAX` whose client awaits a response last."""
     waiting: list[Tunnel] = []
     for tunnel in tunnels:
         if len(waiting) < EXAMINED_MAX and not tunnel.closed and tunnel.awaits_answer():

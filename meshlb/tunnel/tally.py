@@ -1,6 +1,7 @@
-"""Adds up what one tunnel's line in the access log needs: its bytes, its time and who ended it.
+"""Collects the data for one tunnel's line in the access log: bytes, duration and who ended it.
 
-Only the tunnels of a listener with an access log have a tally. Must not know the log's format.
+Only the tunnels of a listener with an access log have a tally. This module must not depend on the
+log's format.
 """
 
 import time
@@ -16,10 +17,11 @@ WriteLine = Callable[[ConnectionLine, float], None]
 
 
 class TunnelTally:
-    """The figures of one tunnel so far.
+    """The access-log data of one tunnel so far.
 
     Attributes:
-        received_bytes, sent_bytes: what has come from the client, and from the backend.
+        received_bytes: the bytes that have come from the client.
+        sent_bytes: the bytes that have come from the backend.
     """
 
     __slots__ = (
@@ -34,10 +36,10 @@ class TunnelTally:
     )
 
     def __init__(self, line: ConnectionLine, write: WriteLine) -> None:
-        """Go on from the bytes and the duration in `line`; `finish` calls `write`."""
+        """Continue from the bytes and the duration in `line`; `finish` passes it to `write`."""
         self._line = line
         self._write = write
-        # The reactor's clock stands still between events.
+        # This reads the system's clock, as the reactor's cached time advances only at events.
         self._began_at = time.monotonic() - line.duration_s
         self.received_bytes = line.received_bytes
         self.sent_bytes = line.sent_bytes
@@ -53,7 +55,7 @@ class TunnelTally:
             self._error = error
 
     def add(self, received_bytes: int, sent_bytes: int, seen: int) -> None:
-        """Add what has happened in the C code; `seen` has bits of `opening`."""
+        """Add what the C code has counted, and who has ended the tunnel by its `opening` flags."""
         self.received_bytes += received_bytes
         self.sent_bytes += sent_bytes
         if seen & CLIENT_ENDED:
@@ -62,7 +64,10 @@ class TunnelTally:
             self.note_end(EndedBy.BACKEND, Cause.BACKEND_FAILED if seen & BACKEND_RESET else None)
 
     def finish(self, *, ago_s: float = 0.0) -> None:
-        """Write the line. If nobody has ended the tunnel before, this node has cut it."""
+        """Write the log line of a tunnel that has ended `ago_s` seconds ago.
+
+        If no end was recorded before, the line says that this node has aborted the tunnel.
+        """
         self.note_end(EndedBy.NODE, Cause.ABORTED)
         self._write(self._so_far(ago_s), ago_s)
 
@@ -76,15 +81,16 @@ class TunnelTally:
         )
 
     def pack(self) -> dict[str, Any]:
-        """Return the tally as another process takes it; `unpack` is the inverse."""
+        """Return the tally as a message for another process; `unpack` is the inverse."""
         return {**self._so_far()._asdict(), "has_end": self._has_end}
 
     @classmethod
     def unpack(cls, packed: Mapping[str, Any], write: WriteLine) -> Self:
-        """Return the tally that another process has packed, without facts of later releases."""
+        """Return the tally that another process has packed; unknown fields are ignored."""
         line = ConnectionLine(
             **{key: packed[key] for key in packed.keys() & ConnectionLine._fields}
         )
+        # A later release may append fields to the request.
         request = None if line.request is None else OpeningRequest(*line.request[:3])
         tally = cls(line._replace(tried=tuple(line.tried), request=request), write)
         tally._has_end = packed["has_end"]

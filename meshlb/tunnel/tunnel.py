@@ -1,30 +1,33 @@
 """Defines a tunnel, which forwards bytes both ways between a client and a backend.
 
-A tunnel begins after an upgrade, for example to WebSocket, or at a TCP listener.
+A tunnel begins after an HTTP upgrade, for example to WebSocket, or at a TCP listener.
 
-`Tunnel` starts and closes both ends, times them out and renews the pin. `TunnelEnd` moves bytes.
+`Tunnel` starts and closes both ends, times them out, and renews the session's pin (its stick-table
+entry). `TunnelEnd` moves the bytes.
 
 Two `TunnelEnd`s refer to each other as `peer`. Bytes that are read from one socket are written to
-the other one immediately. While the peer has a backlog, this end is not read, which creates
-back-pressure. A FIN is forwarded once the bytes before it have been written, so a half-closed
-tunnel continues in its other direction. If TLS has ended without close_notify at one end, it does
-so at the other, because that alert would vouch for a stream which may be truncated.
+the other one immediately. While the peer has a backlog of unsent bytes, this end is not read, which
+creates back-pressure. A FIN is forwarded once the bytes before it have been written, so a
+half-closed tunnel continues in its other direction. If TLS has ended without close_notify at one
+end, it does so at the other, because that alert would declare a stream complete which may be
+truncated.
 
-A reset must not overtake bytes either. When the connection of one end breaks, the other side gets
-all bytes that had come from there, and then a reset:
+A reset must not overtake bytes either. When the connection of one end breaks, the other side first
+gets all bytes that had come from there, and then a reset. The broken end has two stages:
 
-    deaf    nothing can be sent to this end any more; what it has sent is still read
-            → lost, once all of that has been read
-    lost    nothing is left to read; the tunnel is aborted once the far end of the peer has
-            acknowledged all bytes
+1. `deaf`: nothing can be sent to it any more, but what it has sent is still read.
+2. `lost`: nothing is left to read. The tunnel is aborted once the other side has acknowledged all
+   bytes.
 
-An idle tunnel is *at rest*: it has only a `Tunnel` and two descriptors, without ends, buffers,
-socket objects or a task. The next event, or access to an end, wakes the tunnel.
+An idle tunnel hibernates to save memory: it keeps only a `Tunnel` and two descriptors, without
+ends, buffers, socket objects or a task. The next event, or access to an end, wakes the tunnel.
 
-A tunnel has no status code, so it reports to its *owner*, the registry, which side has sent bytes
-or closed. The owner *judges* it by that, as served or failed, at its first `check_deadline` or at
-its end; see `opening`. In an upgrade of the node, `detach` stops a tunnel; `abandon` follows if the
-next process has taken it, and `attach` if not.
+A tunnel has no status code, so it reports event flags to the registry: which sides have sent bytes
+or closed. By these, the registry counts it as served or failed, at its first `check_deadline` or at
+its end; see `opening`.
+
+In a hot upgrade of the node, `detach` stops a tunnel. `abandon` follows if the next process has
+taken it over, and `attach` if not.
 """
 
 import socket
@@ -85,12 +88,15 @@ class TunnelState:
 
     sock: socket.socket
     backlog: bytes
+    """The bytes that still have to be written to the socket."""
     ended: bool
+    """Whether a FIN has been received on the socket."""
     shut: bool
+    """Whether the other end's FIN has been forwarded to the socket."""
     silent_s: float
     """Seconds since the last byte."""
     slot: SockmapSlot | None = None
-    """None: the socket is in no sockmap."""
+    """The socket's slot in an inherited sockmap; None if it is in no sockmap."""
 
 
 BULKY_BYTES_MIN = READ_BYTES // 2
@@ -98,12 +104,16 @@ BULKY_BYTES_MIN = READ_BYTES // 2
 
 
 Tap = Callable[[bytes], bytes]
-"""Gets each read while a WebSocket is being closed, and returns what to forward instead."""
+"""A filter that gets each read while a WebSocket is being closed, and returns what to forward."""
 
 
 @dataclass(frozen=True, slots=True)
 class _TappedHandler:
-    """The handler of an end with a tap. The C code skips ends that are not their own handler."""
+    """The reactor's handler for an end with a tap (a filter for its reads).
+
+    The C code relays only for ends that are their own handler, so this wrapper keeps it from
+    bypassing the tap.
+    """
 
     end: "TunnelEnd"
 
@@ -115,15 +125,16 @@ class _TappedHandler:
 
 
 class TunnelEnd(ReactorStream):
-    """One of the two ends of a tunnel; `peer` is the other one.
+    """One of the two ends of a tunnel: the socket to the client, or that to the backend.
 
     Attributes:
-        deaf: the connection is gone, so nothing can be sent there; see the module's docstring.
-        ended: this end has sent a FIN, or is lost.
-        is_bulky: the latest read was larger than most messages are.
-        lost: the connection is gone, and nothing is left to read.
+        peer: the other end of the same tunnel.
+        deaf: the connection has broken, so nothing can be sent, but received bytes are still read.
+        ended: a FIN has been received on this socket, or the end is `lost`.
+        is_bulky: the latest read was larger than most messages are, so splicing pays off.
+        lost: the connection has broken, and nothing is left to read.
         moved_bytes: bytes read from this end that the tunnel has not added to the counters yet.
-        shut: the peer's FIN has been forwarded to this end.
+        shut: the peer's FIN has been forwarded to this socket.
     """
 
     __slots__ = (
@@ -169,8 +180,9 @@ class TunnelEnd(ReactorStream):
 
     @classmethod
     def awake(cls, reactor: Reactor, fd: int, silent_since: float) -> Self:
-        """Return an end of a tunnel that was at rest; `fd` is the result of `rest`."""
-        # Only code that reads addresses needs the address family, and none does any more.
+        """Recreate an end of a hibernating tunnel; `fd` is the result of `rest`."""
+        # The address family may be wrong, but it matters only for reading addresses from the socket
+        # object, which no code does at this stage.
         end = cls(reactor, socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fd))
         end.progress_at = silent_since
         end._interest = READ
@@ -179,7 +191,7 @@ class TunnelEnd(ReactorStream):
 
     @property
     def may_rest(self) -> bool:
-        """Whether this end is idle and unencrypted, so that keeping its descriptor is enough."""
+        """Whether this end is idle and unencrypted, so that it may shrink to its descriptor."""
         return (
             self._interest == READ
             and not (self.ended or self.shut or self.backlog or self.is_bulky or self.muted)
@@ -188,10 +200,10 @@ class TunnelEnd(ReactorStream):
         )
 
     def rest(self) -> int:
-        """Give up this object and its socket object; events of the descriptor go to the tunnel.
+        """Give up this object and its socket object; the descriptor's events go to the tunnel.
 
         Returns:
-            The descriptor, for `awake`.
+            The descriptor, from which `awake` recreates the end.
         """
         self._reactor.hand_over(self.fd, self.tunnel)
         self.unlink()
@@ -227,12 +239,16 @@ class TunnelEnd(ReactorStream):
 
     @property
     def handler(self) -> Handler:
-        """The end itself, because a bound method for each socket would waste memory."""
+        """The reactor's handler for this end's events.
+
+        Without a tap, that is the end itself, because a bound method for each socket would waste
+        memory.
+        """
         return self if self._tap is None else _TappedHandler(self)
 
     @property
     def tap(self) -> Tap | None:
-        """The tap for the reads from this end; usually None."""
+        """The filter for this end's reads while a WebSocket is being closed; usually None."""
         return self._tap
 
     @tap.setter
@@ -242,22 +258,25 @@ class TunnelEnd(ReactorStream):
             self._reactor.hand_over(self.fd, self.handler)
 
     def start(self) -> None:
-        """Start reading; both ends of the tunnel exist."""
+        """Start reading, unless the peer has a backlog. Both ends of the tunnel must exist."""
         self.watch_reading(not self.peer.backlog)
 
     def on_event(self, event: int) -> None:
-        """Move one read's worth of bytes to the peer."""
+        """Handle an epoll event: write the backlog, and relay one read's bytes to the peer."""
         if event & WRITE:
             if self.moved_bytes and self.peer.moved_bytes:
-                # A write changes `progress_at`, by which `count_bytes` tells who has sent last.
+                # `count_bytes` tells from `progress_at` which side has sent last. A write changes
+                # `progress_at` too, so count before it.
                 self.tunnel.count_bytes()
             self.flush()
             if self.closed:
                 return
-            event &= self._interest | BROKEN  # The peer may have continued, and changed this end.
+            # The flush may have let the peer continue, which may have changed what this end awaits.
+            event &= self._interest | BROKEN
         if event & READ or (event & BROKEN and self._interest & READ):
             self._relay_read()
         elif event & BROKEN:
+            # This end is not being read now, and epoll would report the breakage again and again.
             self.mute()
 
     @property
@@ -302,6 +321,7 @@ class TunnelEnd(ReactorStream):
             tunnel.carries_tls = True
 
     def _note_close(self, chunk: bytes) -> None:
+        """Record a WebSocket's first Close frame, if `chunk` is one."""
         tunnel = self.tunnel
         if tunnel.params.is_websocket and not tunnel.closing:
             tunnel.closing = close_frame_in(chunk, is_from_backend=self is tunnel.upstream)
@@ -310,25 +330,26 @@ class TunnelEnd(ReactorStream):
         """Do as `_relay_read`, without a copy in user space. This pays off only for bulk data."""
         pipe = self._reactor.pipe
         try:
-            moved, left = pipe.splice(self.fd, self.peer.fd)
+            spliced_bytes, unsent = pipe.splice(self.fd, self.peer.fd)
         except BlockingIOError:
             self.is_bulky = False
+            # If the pipe has turned out not to work, fall back to an ordinary read.
             return False if pipe.works else self._relay_read()
         except OSError:
             self._lose()
             return True
-        if not moved:
+        if not spliced_bytes:
             self._end()
             return True
         self.progress_at = self._reactor.now
-        self.moved_bytes += moved
-        self.is_bulky = moved >= BULKY_BYTES_MIN
-        if left:
-            self._pass_on(left)
+        self.moved_bytes += spliced_bytes
+        self.is_bulky = spliced_bytes >= BULKY_BYTES_MIN
+        if unsent:
+            self._pass_on(unsent)
         return True
 
     def handle_read(self, result: bytes | OSError) -> None:
-        """Continue after a read by the C code, which has counted the bytes."""
+        """Handle the result of a read by the C code, which has counted the bytes already."""
         if isinstance(result, OSError):
             self._lose()
         elif result:
@@ -337,18 +358,20 @@ class TunnelEnd(ReactorStream):
             self._end()
 
     def _pass_on(self, chunk: bytes) -> None:
+        """Send `chunk` to the peer, and stop reading if the peer cannot take all of it now."""
         if self._tap is not None and not (chunk := self._tap(chunk)):
             return
         if not self.peer.send(chunk):
             self.watch_reading(False)
 
     def _lose(self) -> None:
-        """Reset the peer once it has all bytes, because the connection is gone and fully read."""
+        """Handle a broken connection that is fully read: reset the peer once it has all bytes."""
         self.tunnel.note_end(self, is_reset=True)
         self._reset_after_delivery()
 
     def pass_on_unread(self) -> None:
         """Forward the bytes that the kernel has received, even if the peer has a backlog."""
+        # Stop after the bytes that are queued now, even if the sender goes on.
         last_byte = self.moved_bytes + unread_bytes(self.fd)
         while self.moved_bytes <= last_byte and not (self.closed or self.ended):
             if not self._relay_read():
@@ -361,6 +384,7 @@ class TunnelEnd(ReactorStream):
         self._reset_after_delivery()
 
     def _reset_after_delivery(self) -> None:
+        """Mark this end as lost, and abort the tunnel once the other side has all its bytes."""
         self.lost = self.ended = True
         if self.peer.lost or self.peer.has_delivered:
             self.tunnel.abort()
@@ -371,7 +395,7 @@ class TunnelEnd(ReactorStream):
 
     @property
     def has_delivered(self) -> bool:
-        """Whether the far end has acknowledged everything that was sent to it, or is gone."""
+        """Whether the remote side has acknowledged everything that was sent to it, or is gone."""
         return self.is_gone or not self.owed_bytes
 
     @property
@@ -382,13 +406,15 @@ class TunnelEnd(ReactorStream):
 
     def _end(self) -> None:
         """Handle a FIN from this end."""
-        if self.deaf:
+        if self.deaf:  # The connection has broken, so this is the end of its input and not a FIN.
             self._lose()
             return
         self.tunnel.note_end(self)
         self.ended = True
         source = self._sock
         sink = self.peer._sock
+        # A TLS stream that ended without close_notify may be truncated, and must not look complete
+        # to the other side. A WebSocket has its Close frame for that.
         if isinstance(sink, TlsChannel) and was_cut(source) and not self.tunnel.params.is_websocket:
             sink.omit_close_notify()
         self.watch_reading(False)
@@ -396,16 +422,16 @@ class TunnelEnd(ReactorStream):
             self.peer.on_drained()
 
     def on_drained(self) -> None:
-        """Forward the peer's FIN, or read the peer again: all its bytes have been written."""
+        """Resume reading the peer, or forward its FIN, now that all its bytes have been written."""
         if self.peer.lost:
-            return
+            return  # The tunnel's `check_deadline` sends the reset once the bytes are acknowledged.
         if not self.peer.ended:
             self.peer.watch_reading(True)
             return
         if not self.shutdown_writing():
-            return
+            return  # TLS cannot send its close_notify yet; this method is called again later.
         self.shut = True
-        if self.peer.shut:
+        if self.peer.shut:  # Both directions have ended.
             self.tunnel.close()
 
     def on_broken(self) -> None:
@@ -429,13 +455,13 @@ class TunnelEnd(ReactorStream):
 class TunnelParams:
     """The backend and settings of a tunnel; tunnels share one such object to save memory.
 
-    An upgrade sends the parameters of each tunnel along.
+    A hot upgrade sends the parameters of each tunnel to the next process.
     """
 
     backend: "Backend"
     """The backend, which counts the tunnels as its connections."""
     ttl_s: float
-    """The idle lifetime of the pins."""
+    """The idle lifetime of the session's pins (stick-table entries)."""
     renew_every_s: float
     """How often a tunnel renews its pin."""
     idle_s: float
@@ -445,10 +471,12 @@ class TunnelParams:
     host: "TunnelHost"
     """The listener, which is notified once for each tunnel that has ended."""
     labels: str = ""
-    """The labels under which the outcome is counted, `pool/backend/route`; empty: not counted
-    here."""
+    """The labels, `pool/backend/route`, under which the outcome is counted.
+
+    If this is empty, the tunnel's outcome is not counted.
+    """
     rule: str = ""
-    """The `KeyRule.label` of the pins; empty if there are none, or if it is not known."""
+    """The `KeyRule.label` of the session's sticky rule; empty if it has none or is unknown."""
 
 
 class TunnelHost(Hashable, Protocol):
@@ -457,7 +485,10 @@ class TunnelHost(Hashable, Protocol):
     name: str
 
     def tunnel_judged(self, reason: Reason, labels: str, times: int = 1, *, is_brief: bool) -> None:
-        """Count the outcome of some of its tunnels."""
+        """Count `times` tunnels with the outcome `reason`.
+
+        `is_brief` says that the backend has sent bytes and then closed at once.
+        """
         ...
 
     def tunnel_began(self) -> None:
@@ -469,7 +500,7 @@ class TunnelHost(Hashable, Protocol):
         ...
 
     def count_use(self, backend: "Backend", figure: str, count: int) -> None:
-        """Add to one of the figures in `ListenerCounters.tunnel_use`."""
+        """Add to a statistic that rollouts compare; see `ListenerCounters.tunnel_use`."""
         ...
 
     def tunnel_ended(self) -> None:
@@ -484,13 +515,13 @@ Until the next check, the timer wheel keeps a tunnel that has ended in memory.
 """
 
 SECOND_CHECK_S = 10.0
-"""How soon a new, busy tunnel is checked again, because a rollout may wait for its activity."""
+"""How soon a new, busy tunnel is checked again, as a rollout may be waiting for its activity."""
 
 MESSAGE_BYTES_MIN = 4
 """The size of a tiny message, so that one heartbeat is not taken for seconds of activity."""
 
 STALL_S_MAX = 30.0
-"""How long a reset waits for a side that acknowledges none of the bytes still owed to it."""
+"""How long a pending reset waits for a side that acknowledges none of its remaining bytes."""
 
 
 class TunnelOwner(Protocol):
@@ -501,12 +532,12 @@ class TunnelOwner(Protocol):
         """The counters of the process."""
         ...
 
-    def note(self, tunnel: "Tunnel", seen: int) -> None:
-        """Add evidence for the outcome of `tunnel`; `seen` has bits of `opening`."""
+    def note(self, tunnel: "Tunnel", event_flags: int) -> None:
+        """Add event flags (see `opening`) to those that decide the outcome of `tunnel`."""
         ...
 
     def judge(self, tunnel: "Tunnel") -> bool:
-        """Count the outcome of `tunnel`; return False if that has been done before."""
+        """Count `tunnel` as served or failed; return False if no outcome was left to count."""
         ...
 
     def renew(self, tunnel: "Tunnel") -> None:
@@ -523,10 +554,10 @@ class TunnelOwner(Protocol):
 
 
 class Tunnel:
-    """Two ends, their parameters and their time-outs.
+    """Joins a client's end and a backend's end, and manages their time-outs and their closing.
 
-    At rest, the tunnel has two descriptors instead of its ends, and the reactor calls the tunnel
-    itself for their events. Access to `downstream` or `upstream` wakes it.
+    While it hibernates, the tunnel has two descriptors instead of its ends, and the reactor calls
+    the tunnel itself for their events. Access to `downstream` or `upstream` wakes it.
 
     Attributes:
         credentials: what access rules know about the client; only the listener uses it.
@@ -534,8 +565,8 @@ class Tunnel:
         carries_tls: the backend has opened with a TLS handshake; None: that is not known yet.
         client_sent_last: the latest bytes that `count_bytes` has seen came from the client.
         closing: how a WebSocket has begun to end, in the bits of `opening.CLOSING`.
-        key: the key of the pin that the tunnel keeps alive; None: there is no pin.
-        tally: the figures for the access log; None: the tunnel is not logged.
+        key: the session key whose pin the tunnel keeps alive; None: there is no pin.
+        tally: the data for the access log; None: the tunnel is not logged.
     """
 
     __slots__ = (
@@ -557,11 +588,11 @@ class Tunnel:
     )
 
     _downstream: TunnelEnd | int
-    """The end towards the client; at rest, its descriptor."""
+    """The end towards the client; during hibernation, its descriptor."""
     _upstream: TunnelEnd | int
-    """The end towards the backend; at rest, its descriptor."""
+    """The end towards the backend; during hibernation, its descriptor."""
     _silent_since: float
-    """At rest: when the last byte was seen."""
+    """The time of the last byte; valid only during hibernation."""
 
     def __init__(
         self,
@@ -588,9 +619,12 @@ class Tunnel:
         self.closing = 0
         self._join(downstream, upstream)
         self._renew_at = reactor.now + params.renew_every_s if renew_at is None else renew_at
-        # A tunnel whose outcome is counted gets an early first check, which judges it.
-        first_s = SILENT_S - self.age_s if params.labels else RECHECK_S_MAX
-        due_at = min(downstream.progress_at + params.idle_s, self._renew_at, reactor.now + first_s)
+
+        # If the outcome is to be counted, the first `check_deadline` does that, so it comes early.
+        first_check_s = SILENT_S - self.age_s if params.labels else RECHECK_S_MAX
+        due_at = min(
+            downstream.progress_at + params.idle_s, self._renew_at, reactor.now + first_check_s
+        )
         reactor.schedule(self, max(reactor.now, due_at))
 
     def _join(self, downstream: TunnelEnd, upstream: TunnelEnd) -> None:
@@ -621,7 +655,7 @@ class Tunnel:
         return down if isinstance(down, int) else down.fd
 
     def rest(self) -> None:
-        """Free both end objects, keeping only their descriptors, if the tunnel is idle."""
+        """Hibernate if the tunnel is idle: free both ends, and keep only their descriptors."""
         down = self._downstream
         up = self._upstream
         if (
@@ -640,7 +674,7 @@ class Tunnel:
         self._reactor.call_after_batch(self.rest)
 
     def wake(self) -> None:
-        """Recreate both ends if the tunnel is at rest."""
+        """Recreate both ends if the tunnel is hibernating."""
         down = self._downstream
         up = self._upstream
         since = self._silent_since
@@ -661,15 +695,15 @@ class Tunnel:
         down.start()
         if not self.closed:
             up.start()
-        if down.is_plain:
+        if down.is_plain:  # An end with TLS cannot hibernate.
             self.rest_soon()
 
     def open_ends(self) -> tuple[TunnelEnd, TunnelEnd]:
         """Register both adopted ends with the reactor, and return them; the client's is first."""
         ends = self.downstream, self.upstream
         for end in ends:
-            reads = not (end.ended or end.peer.backlog)
-            end.open((READ if reads else 0) | (WRITE if end.backlog else 0))
+            may_read = not (end.ended or end.peer.backlog)
+            end.open((READ if may_read else 0) | (WRITE if end.backlog else 0))
         return ends
 
     @property
@@ -704,31 +738,42 @@ class Tunnel:
         self._end()
 
     def check_deadline(self, now: float) -> float | None:
-        """Close the tunnel if it has been idle for too long. Renew its pin when that is due."""
+        """Do the tunnel's periodic work; return the time of the next check, or None for none.
+
+        This updates the counters, closes the tunnel if it has been idle for too long, renews its
+        pin when that is due, and lets it hibernate.
+        """
         if self.closed:
             return None
         active_s = self._estimate_active_s(now)
         self.count_bytes()
-        is_new = self._owner.judge(self)
-        if active_s and not is_new:
+        is_first_check = self._owner.judge(self)
+        if active_s and not is_first_check:
             self.params.host.count_use(self.params.backend, "active_s", active_s)
         if self._is_delivering:
             return self._deliver(now)
+
         params = self.params
-        idle_at = self._progress_at + params.idle_s
-        if now >= idle_at:
+        idle_deadline = self._progress_at + params.idle_s
+        if now >= idle_deadline:
             self.note_ended_by(EndedBy.TIMEOUT)
             if self.owes_bytes:
-                self.abort()  # The kernel would keep them for a reader that is gone.
+                # After a plain close, the kernel would keep those bytes for a reader that is gone.
+                self.abort()
             else:
                 self.close()
             return None
+
         if now >= self._renew_at:
             self._renew_at = now + params.renew_every_s
             self._owner.renew(self)
         self.rest()
-        is_busy = is_new and active_s and now < self._progress_at + 1
-        return min(idle_at, self._renew_at, now + (SECOND_CHECK_S if is_busy else RECHECK_S_MAX))
+        is_new_and_busy = is_first_check and active_s and now < self._progress_at + 1
+        return min(
+            idle_deadline,
+            self._renew_at,
+            now + (SECOND_CHECK_S if is_new_and_busy else RECHECK_S_MAX),
+        )
 
     def _estimate_active_s(self, now: float) -> int:
         """Estimate for how many seconds since the last check the backend was sending.
@@ -737,17 +782,16 @@ class Tunnel:
         """
         if self._is_at_rest or not (sent_bytes := self.upstream.moved_bytes):
             return 0
-        is_busy = now < self.upstream.progress_at + 1
-        most_s = min(RECHECK_S_MAX, self.age_s - SILENT_S, sent_bytes / MESSAGE_BYTES_MIN)
-        return max(1, int(most_s)) if is_busy else 1
+        sent_in_last_second = now < self.upstream.progress_at + 1
+        active_s_max = min(RECHECK_S_MAX, self.age_s - SILENT_S, sent_bytes / MESSAGE_BYTES_MIN)
+        return max(1, int(active_s_max)) if sent_in_last_second else 1
 
     def note_end(self, end: TunnelEnd, *, is_reset: bool = False) -> None:
-        """Note for the outcome that the connection of `end` was closed or reset by its peer."""
+        """Record that the remote side of `end` has closed or reset its connection."""
         if self.params.is_websocket:
-            is_last = self.downstream.progress_at > self.upstream.progress_at
-            if is_dropped(
-                self.closing | CLIENT_SENT_LAST * is_last, by_backend=end is self._upstream
-            ):
+            client_sent_last = self.downstream.progress_at > self.upstream.progress_at
+            event_flags = self.closing | (CLIENT_SENT_LAST if client_sent_last else 0)
+            if is_dropped(event_flags, by_backend=end is self._upstream):
                 self.params.host.count_use(self.params.backend, "dropped", 1)
             self.closing |= END_JUDGED
         if end is self._downstream:
@@ -755,13 +799,13 @@ class Tunnel:
             if self.tally is not None:
                 self.tally.note_end(EndedBy.CLIENT, Cause.CLIENT_CLOSED if is_reset else None)
         else:
-            self._owner.note(self, BACKEND_ENDED | BACKEND_RESET * is_reset)
+            self._owner.note(self, BACKEND_ENDED | (BACKEND_RESET if is_reset else 0))
             if self.tally is not None:
                 self.tally.note_end(EndedBy.BACKEND, Cause.BACKEND_FAILED if is_reset else None)
 
     def note_ended_by(self, ended_by: EndedBy) -> None:
         """Note that this node begins to end the tunnel in an orderly way."""
-        self.closing |= END_JUDGED
+        self.closing |= END_JUDGED  # The backend's close that follows does not count as a drop.
         if self.tally is not None:
             self.tally.note_end(ended_by)
 
@@ -780,17 +824,18 @@ class Tunnel:
         self.count_bytes()
         if self.client_sent_last or self.downstream.ended:
             return True
-        # The kernel also knows of bytes that waited in a backlog, or passed in an earlier process.
-        # It cannot replace `client_sent_last`, because a round trip fits into a tick of its clock.
+        # Also ask the kernel whether it has sent to the backend more recently than it has received.
+        # It knows of bytes that waited in a backlog, or passed in an earlier process. It cannot
+        # replace `client_sent_last`, because a whole round trip fits into one tick of its clock.
         sock = self.upstream.sock
         try:
             # The order matters: if the clock ticks between the calls, equal times still give False.
             return silent_s(sock) > stalled_s(sock)
-        except OSError:  # A Unix socket does not tell.
+        except OSError:  # A Unix socket has no TCP_INFO.
             return False
 
     def await_delivery(self) -> None:
-        """Abort once the other side has acknowledged all bytes from the end that is lost."""
+        """Have `check_deadline` abort the tunnel once the surviving side has all its bytes."""
         self._reactor.schedule(self, self._reactor.now)
 
     @property
@@ -804,7 +849,7 @@ class Tunnel:
         if reader.has_delivered or now >= reader.progress_at + STALL_S_MAX:
             self.abort()
             return None
-        return now
+        return now  # Poll again at the next tick of the timer wheel.
 
     def close(self) -> None:
         """Close both connections with a FIN; one with unsent bytes is reset instead."""
@@ -816,7 +861,7 @@ class Tunnel:
             self._end()
 
     def reroute(self) -> None:
-        """Have the tunnel closed as if its pin had moved: its route leads to another pool now."""
+        """Have the tunnel closed, because a reload has given its route another pool."""
         self._owner.reroute(self)
 
     def cut(self) -> None:
@@ -843,6 +888,7 @@ class Tunnel:
     def abort(self) -> None:
         """Close both connections with a reset, because one of them has broken."""
         if self._finish():
+            # `TunnelEnd.abort` would only call this method again, so use that of the base class.
             ReactorStream.abort(self.downstream)
             ReactorStream.abort(self.upstream)
             self._end()
@@ -856,12 +902,14 @@ class Tunnel:
             self.count_bytes()
             if self.tally is not None:
                 self.tally.finish()
-        except Exception:  # No later call would close the sockets and leave the backend.
+        except Exception:
+            # Do not raise: the tunnel is marked as closed, so no later call would close the sockets
+            # and release the backend.
             report_bug("connections")
         return True
 
     def _end(self) -> None:
-        """Notify the registry. Drop both ends after this batch of events, which may use them."""
+        """Leave the registry, and drop both ends after this batch of events, which may use them."""
         self._owner.release(self)
         self._reactor.call_after_batch(self._unlink)
 
@@ -891,14 +939,15 @@ class Tunnel:
         counters = self._owner.counters
         counters.relayed_up_bytes += down.moved_bytes
         counters.relayed_down_bytes += up.moved_bytes
-        if seen := (down.moved_bytes and CLIENT_SENT) | (up.moved_bytes and BACKEND_SENT):
+        # Each side that has sent bytes contributes its flag; 0 means that nothing has moved.
+        if event_flags := (down.moved_bytes and CLIENT_SENT) | (up.moved_bytes and BACKEND_SENT):
             self.client_sent_last = False
             if up.moved_bytes and self.carries_tls is None:
                 self.carries_tls = False
             if down.moved_bytes and (not up.moved_bytes or down.progress_at > up.progress_at):
-                seen |= CLIENT_SENT_LAST
+                event_flags |= CLIENT_SENT_LAST
                 self.client_sent_last = True
-            self._owner.note(self, seen)
+            self._owner.note(self, event_flags)
             self.params.host.count_bytes(self.params.backend, down.moved_bytes, up.moved_bytes)
             if self.tally is not None:
                 self.tally.received_bytes += down.moved_bytes

@@ -5,7 +5,7 @@ bytes. The backend has therefore received everything that came before, and close
 had wanted it. What the backend sends after our Close is dropped, as the client would (RFC 6455
 section 1.4).
 
-Nothing on the way parses the frames. So a backend that has sent nothing for a while, and whose
+A tunnel does not parse the frames. So a backend that has sent nothing for a while, and whose
 bytes have all been forwarded, is assumed to be between two frames. A backend that never pauses
 is interrupted where `websocket_frames` finds the end of a message. If either guess is wrong, the
 client sees a frame that breaks off.
@@ -31,7 +31,7 @@ QUIET_LATE_S: Final = 0.05
 """Replaces `QUIET_S` late in a drain, when a tunnel that is still open would soon be cut."""
 
 SPREAD_FRACTION: Final = 0.5
-"""The Close frames are spread over this part of a drain, so that clients reconnect in turn."""
+"""The fraction of a drain over which Close frames are spread, to stagger the reconnects."""
 
 ANSWER_S_MAX: Final = 2.0
 """The time from our Close frame to the end of the tunnel if the client does not answer."""
@@ -46,18 +46,18 @@ async def close_websockets(
     """Send Close frames to WebSockets, spread over a part of `within_s`, until cancelled.
 
     Args:
-        only: the tunnels to end; None: all.
+        only: the tunnels to close; None closes all WebSockets among `tunnels`.
     """
-    goodbye = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=within_s * SPREAD_FRACTION)
+    closing = WebSocketClosing(CloseCode.GOING_AWAY, spread_s=within_s * SPREAD_FRACTION)
     if only is None:
         await tunnels.native.give_up_in_turns()
     while True:
-        goodbye.say(list(tunnels) if only is None else only)
+        closing.say(list(tunnels) if only is None else only)
         await trio.sleep(SWEEP_S)
 
 
 class WebSocketClosing:
-    """Sends a Close frame to each tunnel when it pauses between two frames."""
+    """Sends Close frames to clients, and ends the tunnels of those that do not reply."""
 
     def __init__(self, code: CloseCode, *, spread_s: float = 0.0) -> None:
         """Use the close code `code`; `say` spreads the frames over `spread_s` seconds from now."""
@@ -66,19 +66,25 @@ class WebSocketClosing:
         self._began_at = trio.current_time()
         self._told = 0
         self._answers_due: dict[Tunnel, float] = {}
+        """For each tunnel that has had its Close frame, the deadline for the client's reply."""
 
     def say(self, tunnels: Sequence[Tunnel]) -> None:
         """Send the Close frames that are due now, and end tunnels whose clients do not answer."""
         now = trio.current_time()
         self.end_unanswered()
         waiting = list(filter(self.may_ask, tunnels))
-        passed = (now - self._began_at) / self._spread_s if self._spread_s else 1.0
-        turns = math.ceil((self._told + len(waiting)) * min(1.0, passed)) - self._told
+
+        # The share of tunnels that have had their frame keeps pace with the elapsed time.
+        elapsed_fraction = (now - self._began_at) / self._spread_s if self._spread_s else 1.0
+        frames_due = (
+            math.ceil((self._told + len(waiting)) * min(1.0, elapsed_fraction)) - self._told
+        )
         for tunnel in waiting:
-            if turns <= 0:
+            if frames_due <= 0:
                 break
-            turns -= self.ask(tunnel, quiet_s=QUIET_S if passed < 1 else QUIET_LATE_S)
-            if passed >= 1 and self._spread_s:
+            if self.ask(tunnel, quiet_s=QUIET_S if elapsed_fraction < 1 else QUIET_LATE_S):
+                frames_due -= 1
+            if elapsed_fraction >= 1 and self._spread_s:  # Time is up, so stop relying on a pause.
                 self.interrupt(tunnel)
 
     @property
@@ -91,7 +97,7 @@ class WebSocketClosing:
         return tunnel.params.is_websocket and not (tunnel.closed or tunnel in self._answers_due)
 
     def ask(self, tunnel: Tunnel, *, quiet_s: float = QUIET_S) -> bool:
-        """Send the Close frame if the backend is between two frames; return whether it was."""
+        """Send the client a Close frame if the backend is between frames; return whether it was."""
         now = trio.current_time()
         if not _is_between_frames(tunnel.upstream, now, quiet_s):
             return False
@@ -101,12 +107,14 @@ class WebSocketClosing:
     def interrupt(self, tunnel: Tunnel) -> None:
         """Send the Close frame after the next message whose end is found, even without a pause."""
         if tunnel.closed or tunnel.upstream.tap is not None:
-            return
+            return  # A tap means that the search has begun, or that the Close frame was sent.
         search = FrameSearch()
 
         def tap(chunk: bytes) -> bytes:
-            size_bytes = search.feed(chunk)
-            return chunk[:size_bytes] + self._begin_closing(tunnel) if size_bytes else chunk
+            message_end = search.feed(chunk)
+            if not message_end:  # No message is known to end in this chunk.
+                return chunk
+            return chunk[:message_end] + self._begin_closing(tunnel)
 
         tunnel.upstream.tap = tap
 
@@ -116,7 +124,7 @@ class WebSocketClosing:
             tunnel.upstream.tap = None
 
     def _begin_closing(self, tunnel: Tunnel) -> bytes:
-        """Return the Close frame, which are the last bytes that the client gets."""
+        """Return the Close frame for the client, and drop all later bytes from the backend."""
         self._told += 1
         tunnel.note_ended_by(EndedBy.NODE)
         self._answers_due[tunnel] = trio.current_time() + ANSWER_S_MAX
@@ -129,7 +137,7 @@ class WebSocketClosing:
             self._answers_due[tunnel] = min(due_at, self._answers_due[tunnel])
 
     def end_unanswered(self) -> int:
-        """End tunnels whose clients do not answer; return how many ended since the last call."""
+        """End tunnels whose clients are overdue; return how many it has now seen to be closed."""
         now = trio.current_time()
         before = self.unanswered
         for tunnel, due_at in list(self._answers_due.items()):
@@ -140,7 +148,8 @@ class WebSocketClosing:
         return before - self.unanswered
 
     def end(self, tunnel: Tunnel) -> None:
-        """Send the Close frame to the backend in place of the client, which has not answered."""
+        """Close the tunnel now, and send the backend a Close frame on the client's behalf."""
+        # A Close frame must not land in the middle of a frame from the client.
         if _is_between_frames(tunnel.downstream, trio.current_time(), QUIET_S):
             tunnel.upstream.send(close_frame(self._code, mask=os.urandom(MASK_BYTES)))
         tunnel.close()

@@ -1,1 +1,1 @@
-"""Backends and their addresses that come and go."""
+"""Discovers backends and their addresses at run time, from DNS and from Kubernetes."""

@@ -1,15 +1,18 @@
-"""Keeps each client of a forward proxy at one address of a host, whatever DNS tells this node.
+"""Keeps each client of a forward proxy at one IP address of the host that it asks for.
 
 Suppose a site keeps sessions per server, and its DNS gives each node a different subset of its
-addresses. So an answer only decides where *new* clients go. A pin records the whole address, in
-*pieces* (`core.affinity.address_pins`), and its client stays there until it fails or leaves DNS.
+addresses. A DNS answer therefore only decides where new clients go. After that, the client's pin
+(its stick-table entry) keeps it at its address, until the address fails or leaves DNS. One pin is
+too small for an IP address, so it holds a short code, and a chain of further pins holds the
+remaining pieces of the address (see `core.affinity.address_pins`).
 
-The first node that misses a pinned address in an answer marks it as absent, by a special pin. Any
-node that sees it again removes the mark. An address has left DNS once it is absent long enough.
+The first node that misses a pinned address in a DNS answer marks the address as absent. The mark is
+a special pin, so all nodes see it, and any node that gets the address from DNS again withdraws it.
+An address counts as removed from DNS once it has been absent for long enough.
 
 `note_answer` records each DNS answer. `find_now` serves a client that has a usable pin. Otherwise
-`find` chooses an address and *claims* it: it proposes the pins to the cluster, where another node's
-proposal may win. A *parent* is an upstream proxy through which the destination is reached.
+`find` chooses an address and claims it: it proposes the pins to the cluster, where another node's
+proposal may win.
 """
 
 import math
@@ -47,44 +50,60 @@ RULE: Final = KeyRule(StickyBy.SOURCE_IP, "", ttl_s=3_600.0)
 """The sticky rule for destinations. Despite `SOURCE_IP`, a logged-in user is keyed by name."""
 
 ADDRESSES_MAX: Final = 64
-"""The most addresses used from one DNS answer. A host remembers twice as many, and an address that
-was forgotten is restored when a pin names it.
+"""The most addresses that are used from one DNS answer.
+
+Twice as many are remembered for each host. An address that was forgotten is restored when a pin
+names it.
 """
 
 ANSWER_S: Final = 10.0
 """How long requests other than CONNECT may reuse a DNS answer."""
 
 HOLD_S: Final = 300.0
-"""How long clients stay at an absent address of a name whose answers are steady."""
+"""How long clients stay at an address that is absent from DNS, if the answers are steady."""
 
 STEADY_ANSWERS: Final = 3
-"""How many equal answers in a row it takes to be steady. Two are often equal by chance."""
+"""How many equal DNS answers in a row it takes before a name's answers count as steady.
+
+Two answers are often equal by chance.
+"""
 
 VARYING_S: Final = 3_600.0
-"""A name whose answer changes twice in this time is taken to return only some addresses."""
+"""If a DNS answer changes twice within this time, it is assumed to list only some addresses."""
 
 VARYING_HOLD_S: Final = 86_400.0
 VARYING_ANSWERS: Final = 50
-"""If answers vary, an address counts as gone once absent for this long and this many answers."""
+"""If a name's DNS answers vary, an address counts as removed once it has been absent for
+`VARYING_HOLD_S`, and from `VARYING_ANSWERS` answers.
+"""
 
+# A mark is a pin that holds one of these values in place of a backend's name.
 ABSENT: Final = BackendName("@absent")
 PRESENT: Final = BackendName("@present")
 MARK_TTL_S: Final = {ABSENT: 2 * VARYING_HOLD_S, PRESENT: 30.0}
-"""The lifetimes of the marks. While `PRESENT` lasts, the mark of an address does not change."""
+"""The lifetime of each kind of mark.
+
+`PRESENT` withdraws an `ABSENT` mark. Until it expires, the address is not marked absent again.
+"""
 
 PIECES_S_MAX: Final = 1.0
-"""How long a client waits for the pieces of its address, which a node up to 0.3.2 never sends."""
+"""How long a client waits for the pins that hold the remaining pieces of its pinned address.
+
+Releases up to 0.3.2 never send such pins.
+"""
 
 POLL_S: Final = 0.02
+"""How often the stick table is checked for those pins during the wait."""
 
 CLAIMS_BURST: Final = 10_000
 CLAIMS_PER_S: Final = 1.0
-"""The burst and rate at which one client's pins may be made or moved. Clients can invent names and
-ports without end, and every node stores each pin for hours.
+"""The burst and the rate at which the pins of one client may be created or moved.
+
+A client can invent any number of host names and ports, and every node stores each pin for hours.
 """
 
 COUNTED_CLIENTS_MAX: Final = 16_384
-"""The most clients whose claims are counted; those far below the limit are forgotten first."""
+"""The most clients that the rate limit tracks; those far below it are forgotten first."""
 
 WARN_EVERY_S: Final = 600.0
 
@@ -93,23 +112,32 @@ log = structlog.get_logger()
 
 @dataclass(slots=True, eq=False)
 class ClientDecision(Decision[Backend]):
-    """A decision that names its client, whose claims are limited."""
+    """A routing decision that also identifies its client, so that `ClaimLimit` can be applied."""
 
     client: bytes = b""
+    """The client's IP address, as text."""
     user: str = ""
+    """The name of the user that has logged in; empty if there is none."""
 
 
 class ClaimLimit:
-    """Keeps a client from filling the stick table, at one listener of one process."""
+    """Limits the rate of each client's new pins, so that a client cannot fill the stick table.
+
+    Each listener of each process has a limit of its own.
+    """
 
     def __init__(self, listener: str) -> None:
         self._listener = listener
         self._warn_at = -math.inf
         self._limit = Limit(b"", requests_per_s=CLAIMS_PER_S, burst=CLAIMS_BURST)
+        # No other process shares this limit, so this one may use all of it.
         self._limit.share(part=1.0, processes=1, keys_max=COUNTED_CLIENTS_MAX)
 
     def admit(self, client: bytes, user: str, now: float) -> bool:
-        """Return whether the user, or else the address `client`, may be pinned once more."""
+        """Count one claim of a pin; return False if the client is over its limit.
+
+        A client is identified by its `user` name if it has one, and otherwise by its IP address.
+        """
         if self._limit.admit(limit_id_of(user) if user else key_of_address(client), now):
             return True
         if now >= self._warn_at:
@@ -125,9 +153,11 @@ class ClaimLimit:
 def client_key(
     secret: bytes, client: bytes, user: str, destination: Address, parent: Address | None = None
 ) -> SessionKey:
-    """Return the session key of a user, or else of the address `client`, at `destination`.
+    """Return the session key for a client's connections to `destination`.
 
-    Each `parent` gives a different key, so a pin never leads to the address of another host.
+    A client is identified by its `user` name if it has one, and otherwise by its IP address.
+    `parent` is the upstream proxy, if any, through which the destination is reached. Each parent
+    gives a different key, so a pin never leads to the address of another host.
     """
     value = b"%b %b" % (b"user " + user.encode() if user else client, str(destination).encode())
     return hash_key(
@@ -136,7 +166,7 @@ def client_key(
 
 
 class AddressChooser(EndpointChooser):
-    """Finds the endpoint of a client, for one host name and port."""
+    """Chooses the endpoint (IP address) for each client of one host name and port."""
 
     def __init__(
         self,
@@ -145,22 +175,30 @@ class AddressChooser(EndpointChooser):
         is_allowed: Callable[[str], bool],
         claims: ClaimLimit,
     ) -> None:
-        """Manage the endpoints of `backend`; a pin is followed only if its address `is_allowed`."""
+        """Manage the endpoints of `backend`, which stands for the host name and port.
+
+        Args:
+            is_allowed: returns whether the proxy may connect to an IP address. A pin to any other
+                address is not followed.
+            claims: limits how many pins each client may create or move.
+        """
         super().__init__(FORWARD, context.table, context.table_now)
         self._backend = backend
         self._context = context
         self._is_allowed = is_allowed
         self._claims = claims
         self._endpoints: dict[str, Endpoint] = {}
+        """The known endpoints by IP address, oldest first."""
         self._seen: dict[str, tuple[float, int]] = {}
-        """For each address, the time and the sequence number of the latest answer that had it."""
+        """For each address, (time, sequence number) of the latest DNS answer that listed it."""
         self._answer: frozenset[str] = frozenset()
+        """The addresses in the latest DNS answer."""
         self._answers = self._equal_answers = 0
         self._asked_at = self._equal_since = -math.inf
         self._changed_at = -math.inf, -math.inf
-        """The times of the last two changes of the answer, oldest first."""
+        """The times of the last two changes of the DNS answer, oldest first."""
 
-    # Answers of DNS
+    # DNS answers
 
     @property
     def has_answer(self) -> bool:
@@ -168,14 +206,15 @@ class AddressChooser(EndpointChooser):
         return bool(self._answer)
 
     def note_question(self) -> None:
-        """Note that a look-up begins, for which other requests need not wait."""
+        """Record that a DNS look-up begins, so that `find_now` demands no other for a while."""
         self._asked_at = self._table_now()
 
     def note_answer(self, answer: Sequence[str]) -> None:
-        """Send new clients to these addresses, which are allowed."""
+        """Record a DNS answer, to whose addresses new clients go. They must be allowed ones."""
         now = self._table_now()
         ips = frozenset(answer[:ADDRESSES_MAX])
         if ips != self._answer:
+            # The very first answer does not count as a change.
             if self._answer:
                 self._changed_at = self._changed_at[1], now
             self._answer = ips
@@ -191,14 +230,19 @@ class AddressChooser(EndpointChooser):
                 self._mark(ip, PRESENT, mark)
 
     def _endpoint(self, ip: str) -> Endpoint:
+        """Return the endpoint for `ip`, and create it if it is not known."""
         if (endpoint := self._endpoints.get(ip)) is not None:
             return endpoint
         if len(self._endpoints) >= 2 * ADDRESSES_MAX:
-            oldest = next(each for each in self._endpoints if each not in self._answer)
-            self._endpoints.pop(oldest).retire()
-            self._seen.pop(oldest, None)
+            oldest_ip = next(
+                known_ip for known_ip in self._endpoints if known_ip not in self._answer
+            )
+            self._endpoints.pop(oldest_ip).retire()
+            self._seen.pop(oldest_ip, None)
+
         endpoint = self._endpoints[ip] = Endpoint(self._backend, ip, 0)
         self._backend.endpoints = list(self._endpoints.values())
+        # A new endpoint starts as "not probed yet", and would not be usable.
         endpoint.reason = ""
         endpoint.set_healthy(True)
         if self._backend.is_retired:
@@ -206,7 +250,10 @@ class AddressChooser(EndpointChooser):
         return endpoint
 
     def _has_left(self, ip: str) -> bool:
-        """Return whether `ip` has left DNS, and mark it if it is absent for the first time."""
+        """Return whether `ip` has been absent from DNS for so long that its clients have to move.
+
+        If the latest answer lacks the address, and it has no mark yet, this marks it as absent.
+        """
         if ip in self._answer or not self._answer:
             return False
         mark = self._look_up(self._mark_key(ip))
@@ -215,18 +262,22 @@ class AddressChooser(EndpointChooser):
             self._mark(ip, ABSENT, None)
         if mark is None or mark.backend != ABSENT:
             return False
-        absent_s = MARK_TTL_S[ABSENT] - (mark.expires_at - now)  # No other node's clock matters.
+
+        # The mark's age follows from its remaining lifetime, so no other node's clock matters.
+        absent_s = MARK_TTL_S[ABSENT] - (mark.expires_at - now)
         # Steady answers are taken as complete; varying ones may just omit an address that exists.
         if self._equal_answers >= STEADY_ANSWERS and self._changed_at[0] < now - VARYING_S:
             return min(absent_s, now - self._equal_since) >= HOLD_S
-        misses = self._answers - self._seen.get(ip, (0.0, 0))[1]
-        return absent_s >= VARYING_HOLD_S and misses >= VARYING_ANSWERS
+        answers_without_ip = self._answers - self._seen.get(ip, (0.0, 0))[1]
+        return absent_s >= VARYING_HOLD_S and answers_without_ip >= VARYING_ANSWERS
 
     def _mark_key(self, ip: str) -> SessionKey:
+        """Return the stick-table key under which `ip` is marked as absent or present."""
         value = f"{self._backend.address} {ip}".encode()
         return hash_key(self._context.key_secret, ADDRESSES, RULE.kind.recorded_as, "", value)
 
     def _mark(self, ip: str, name: BackendName, before: Pin | None) -> None:
+        """Propose to mark `ip` as `ABSENT` or `PRESENT`, without waiting for the result."""
         proposal = _proposal(self._mark_key(ip), ADDRESSES, name, MARK_TTL_S[name], before)
         self._table.claim_soon(proposal, lambda _: None)
 
@@ -238,53 +289,63 @@ class AddressChooser(EndpointChooser):
         pin = self._look_up(key)
         if pin is None:
             return None
-        found = self._usable(pinned_address(key, pin, self._look_up))
+        endpoint = self._usable(pinned_address(key, pin, self._look_up))
         now = self._table_now()
-        if found is not None and pin.expires_at < now + RULE.quiet_s:
+        # Postpone the expiry of the pin and of its pieces, unless that was done recently.
+        if endpoint is not None and pin.expires_at < now + RULE.quiet_s:
             self._table.touch(key, pin, RULE.ttl_s)
             renew_address(self._table, key, pin, now)
-        return found
+        return endpoint
 
     def find_now(self, decision: Decision[Backend]) -> Endpoint | None:
-        """Return the client's endpoint; None if that takes a look-up or a claim."""
+        """Return the client's pinned endpoint; None if a DNS look-up or a claim is due first."""
         return self.pinned(decision) if self._table_now() < self._asked_at + ANSWER_S else None
 
     async def find(
         self, decision: Decision[Backend], failed: Collection[Backend]
     ) -> Endpoint | None:
-        """Return the client's endpoint, repinning if it is in `failed`; None if none is left."""
+        """Return the client's endpoint, and pin the client to it if that is necessary.
+
+        If the pinned endpoint is in `failed`, the pin moves. Returns None if no endpoint is left.
+        """
         if failed and self._backend.is_retired:
-            return None  # A reload has cut the wait for the address short, so the pin stays.
-        if (found := self.pinned(decision)) is not None and found not in failed:
-            return found
+            # A reload has cut short the wait for the address, which is no reason to move the pin.
+            return None
+        if (endpoint := self.pinned(decision)) is not None and endpoint not in failed:
+            return endpoint
+
         key = _key_of(decision)
-        agreed = dict[SessionKey, Pin]()
+        agreed_pins = dict[SessionKey, Pin]()
 
-        def look_up(each: SessionKey) -> Pin | None:
-            return agreed.get(each) or self._look_up(each)
+        def look_up(pin_key: SessionKey) -> Pin | None:
+            return agreed_pins.get(pin_key) or self._look_up(pin_key)
 
-        for _ in range(2):  # If another pin wins, the second round follows or moves it.
-            judged, ip = await self._await_address(key, look_up)
-            found = self._usable(ip)
-            if found is None or found in failed:
-                found = self._choose(decision, failed)
-            if found is None:
+        # If another node's proposal wins, the second round follows that pin, or moves it.
+        for _ in range(2):
+            look_up_snapshot, ip = await self._await_address(key, look_up)
+            endpoint = self._usable(ip)
+            if endpoint is None or endpoint in failed:
+                endpoint = self._choose(decision, failed)
+            if endpoint is None:
                 return None
-            proposals = _proposals(key, found.ip, judged)
+
+            proposals = _proposals(key, endpoint.ip, look_up_snapshot)
             if not proposals or not self._may_claim(decision):
-                break
+                break  # The client is pinned there already, or is served without a new pin.
             try:
-                agreed.update(await self._claim(proposals))
+                agreed_pins.update(await self._claim(proposals))
             except NoQuorumError:
                 break
-            if not _proposals(key, found.ip, look_up):
-                break
-        if (pin := look_up(key)) is not None:  # Its pieces may be left from an earlier pin.
+            if not _proposals(key, endpoint.ip, look_up):
+                break  # The cluster has agreed on this address.
+
+        # The pins with the address's pieces may be left from an earlier pin, and so expire sooner.
+        if (pin := look_up(key)) is not None:
             renew_address(self._table, key, pin, self._table_now())
-        return found
+        return endpoint
 
     def move_back(self, decision: Decision[Backend], endpoint: Endpoint) -> None:
-        """Pin the client to `endpoint` again, because no other address has answered either."""
+        """Pin the client back to `endpoint`, after the other addresses have failed as well."""
         for proposal in _proposals(_key_of(decision), endpoint.ip, self._look_up):
             self._table.claim_soon(proposal, lambda _: None)
 
@@ -297,69 +358,78 @@ class AddressChooser(EndpointChooser):
         return self._table.look_up(key, self._table_now())
 
     def _usable(self, ip: str) -> Endpoint | None:
+        """Return the endpoint for `ip`; None if that is empty, forbidden or removed from DNS."""
         if not ip or not (ip in self._endpoints or self._is_allowed(ip)) or self._has_left(ip):
             return None
         return self._endpoint(ip)
 
     async def _await_address(self, key: SessionKey, look_up: LookUp) -> tuple[LookUp, str]:
-        """Wait for the pinned address, whose pieces may be on their way.
+        """Wait until the pins with all pieces of the pinned address have arrived, if they do.
 
         Returns:
-            The pins as they were read, and the address, which is empty if it is unknown. A worker's
+            A look-up function that gives the pins as they were read here, and the address, which is
+            empty if it is unknown. The caller bases its claim on that snapshot, because a worker's
             table changes at any moment, and a claim must not move a pin that has arrived since.
         """
-        read = cache(look_up)
+        cached_look_up = cache(look_up)
         with own_time.move_on_after(PIECES_S_MAX):
-            while (pin := read(key)) is not None:
-                if ip := pinned_address(key, pin, read) or self._with_code(pin):
-                    return read, ip
+            while (pin := cached_look_up(key)) is not None:
+                # Even without the pieces, the pin's short code may match a known address.
+                if ip := pinned_address(key, pin, cached_look_up) or self._with_code(pin):
+                    return cached_look_up, ip
                 await trio.sleep(POLL_S)
-                read.cache_clear()
-        return read, ""
+                cached_look_up.cache_clear()
+        return cached_look_up, ""
 
     def _with_code(self, pin: Pin) -> str:
         """Return a known address with the short code that `pin` holds; empty if there is none."""
-        return next((ip for ip, each in self._endpoints.items() if each.code == pin.backend), "")
+        return next(
+            (ip for ip, endpoint in self._endpoints.items() if endpoint.code == pin.backend), ""
+        )
 
     def _choose(self, decision: Decision[Backend], failed: Collection[Backend]) -> Endpoint | None:
-        """Choose among the latest answer, or else among recent ones; IPv4 goes first."""
+        """Choose a new endpoint among the addresses of recent DNS answers; None if all failed."""
         key = decision.key
-        earlier = ""
-        since = self._table_now() - HOLD_S
+        legacy_pinned_ip = ""
+        recent_since = self._table_now() - HOLD_S
         assert key is not None
-        if decision.other_keys:  # Nodes up to 0.3.2 choose the address of a parent by this key.
+        if decision.other_keys:
+            # The host is a parent proxy. Releases up to 0.3.2 choose its address by this other
+            # key, so hash the same key, and prefer the address that they may have pinned.
             key = decision.other_keys[0][1]
             pin = self._look_up(endpoint_key(key))
-            earlier = "" if pin is None else self._with_code(pin)
+            legacy_pinned_ip = "" if pin is None else self._with_code(pin)
+
+        # The highest rank wins.
         ranks = {
             self._endpoints[ip]: (
                 ip in self._answer,
-                ip == earlier,
-                ":" not in ip,
-                score(key, ip, 1),
+                ip == legacy_pinned_ip,
+                ":" not in ip,  # IPv4 is preferred.
+                score(key, ip, 1),  # Rendezvous hashing, with equal weights.
             )
             for ip, (seen_at, _) in self._seen.items()
-            if (ip in self._answer or seen_at > since) and self._endpoints[ip] not in failed
+            if (ip in self._answer or seen_at > recent_since) and self._endpoints[ip] not in failed
         }
         return max(ranks, key=ranks.__getitem__, default=None)
 
     async def _claim(self, proposals: Sequence[Proposal]) -> dict[SessionKey, Pin]:
-        """Claim all pins in one round trip.
+        """Claim all proposals in one round trip; return the pins that the cluster has agreed on.
 
         Raises:
             NoQuorumError: see `StickTable.claim`.
         """
         results: dict[SessionKey, Pin | NoQuorumError] = {}
-        decided = trio.Event()
+        all_decided = trio.Event()
 
-        def note(key: SessionKey, result: Pin | NoQuorumError) -> None:
+        def on_result(key: SessionKey, result: Pin | NoQuorumError) -> None:
             results[key] = result
             if len(results) == len(proposals):
-                decided.set()
+                all_decided.set()
 
         for proposal in proposals:
-            self._table.claim_soon(proposal, partial(note, proposal.key))
-        await decided.wait()
+            self._table.claim_soon(proposal, partial(on_result, proposal.key))
+        await all_decided.wait()
         pins = {}
         for key, result in results.items():
             if isinstance(result, NoQuorumError):
@@ -374,18 +444,22 @@ def _key_of(decision: Decision[Backend]) -> SessionKey:
 
 
 def _proposals(key: SessionKey, ip: str, look_up: LookUp) -> list[Proposal]:
-    """Return the claims that are missing to pin `key` to `ip`; the client's own pin comes last."""
+    """Return proposals for the pins that are still missing or wrong to pin `key` to `ip`.
+
+    The pins with the pieces of the address come first, and the client's own pin comes last.
+    """
     return [
-        _proposal(each, FORWARD, name, RULE.ttl_s, pin)
-        if each == key
-        else _proposal(each, ADDRESSES, name, PIECE_TTL_S, pin)
-        for each, name in reversed(chain_for(key, ip).items())
-        if (pin := look_up(each)) is None or pin.backend != name
+        _proposal(chain_key, FORWARD, backend_name, RULE.ttl_s, pin)
+        if chain_key == key
+        else _proposal(chain_key, ADDRESSES, backend_name, PIECE_TTL_S, pin)
+        for chain_key, backend_name in reversed(chain_for(key, ip).items())
+        if (pin := look_up(chain_key)) is None or pin.backend != backend_name
     ]
 
 
 def _proposal(
     key: SessionKey, pool: PoolName, name: BackendName, ttl_s: float, before: Pin | None
 ) -> Proposal:
+    """Return a proposal to pin `key` to the backend `name`, in place of `old_pin`, if any."""
     moved_from, epoch = (NO_BACKEND, 0) if before is None else (before.backend, before.epoch)
     return Proposal(key, pool, name, RULE.kind.recorded_as, ttl_s, None, moved_from, epoch)

@@ -1,17 +1,19 @@
-"""Keeps each session at one address, if the host name of its backend has several.
+"""Keeps each session at one IP address, if the host name of its backend has several.
 
-If `web` resolves to three replicas, each address is an *endpoint*. All nodes must choose the same:
+Suppose the backend `web` resolves to three replicas. Each of these addresses is an endpoint, and
+all nodes must send a session to the same endpoint:
 
-- A session is pinned to its endpoint as it is to its backend, under a key of its own
-  (`endpoint_key`). So it stays there when other addresses appear or disappear.
-- A node that finds no such pin proposes an endpoint by rendezvous hashing, whatever the order of
-  the addresses in the name server's answer.
-- If the endpoint fails, or the name no longer has its address, the session moves to the next one by
-  the same hashing.
+- A session has a second pin (stick-table entry) for its endpoint, next to the pin for its backend,
+  under a key of its own (`endpoint_key`). So it stays when other addresses appear or disappear.
+- A node that finds no such pin chooses an endpoint by rendezvous hashing, which does not depend on
+  the order of the DNS answer. It then claims the pin, that is, has the cluster agree on it.
+- If the endpoint fails, or the name no longer has its address, the session moves to the next
+  endpoint by the same hashing.
 
-A pin refers to an endpoint by a short code and not by its address: stores keep every name that they
-have ever seen, and each new container may bring a new address. No backend in a configuration can
-have such a name, so nodes without these endpoints keep the pins, but never route by them.
+A pin refers to an endpoint by a short code and not by its address, because the stick table's store
+keeps every name that it has ever seen, and each new container may bring a new address. No
+configured backend can have such a code as its name, so nodes without these endpoints keep the pins,
+but never route by them.
 """
 
 import math
@@ -32,21 +34,29 @@ from meshlb.upstream.backend import NOT_PROBED, Backend, Endpoint
 from meshlb.upstream.discovery.unknown_backends import FirstSeen
 
 NEWS_MS: Final = 10_000
-"""How much later than others some nodes may learn of a new address."""
+"""How much later than other nodes a node may learn of a new address from DNS."""
 
 
 def best_endpoints(backend: Backend, failed: Collection[Backend] = ()) -> list[Endpoint]:
     """Return the endpoints to choose from: healthy ones, else those not yet probed, else any.
 
-    They are of one address family. A machine may have an IPv4 and an IPv6 address, of which some
-    nodes reach only one. So IPv4 is preferred, and all nodes choose among the same endpoints.
-    An endpoint that is cut off never replaces one that has `failed`.
+    They all have the same address family. A machine may have an IPv4 and an IPv6 address, of which
+    some nodes reach only one. So IPv4 is preferred, and all nodes choose among the same endpoints.
+
+    Endpoints in `failed` are left out. After a failure, so are those that are cut off, which means
+    that a failover allows no open connection to them.
     """
     best: list[Endpoint] = []
     best_rank = 0
     for endpoint in backend.endpoints:
         if endpoint not in failed and not (failed and endpoint.is_cut_off):
-            rank = 0 if endpoint.accepts_pinned else 2 if endpoint.reason == NOT_PROBED else 4
+            # The lowest rank wins. Health counts first, and IPv6 adds 1.
+            if endpoint.accepts_pinned:
+                rank = 0
+            elif endpoint.reason == NOT_PROBED:
+                rank = 2
+            else:
+                rank = 4
             rank += ":" in endpoint.ip
             if not best or rank < best_rank:
                 best = [endpoint]
@@ -69,9 +79,13 @@ class EndpointChooser:
         find_offset: FindOffset = no_offset,
         gate: RoomGate | None = None,
     ) -> None:
-        """Look pins up in `table`, whose clock is `table_now`.
+        """Choose endpoints for `pool` by the pins in `table`, whose clock is `table_now`.
 
-        Requests without a session take the endpoints in turn, beginning at `find_offset`.
+        Args:
+            find_offset: returns the position at which the round robin over the endpoints begins,
+                for requests without a session.
+            gate: makes a room (a session that many clients share) wait after it has moved, until
+                its old server has had time to save it.
         """
         self._find_offset = find_offset
         self._first_seen = FirstSeen()
@@ -88,39 +102,47 @@ class EndpointChooser:
         assert backend is not None
         if len(backend.endpoints) == 1 and not backend.has_many_endpoints:
             return backend.endpoints[0]
-        here = best_endpoints(backend)
-        if not here:
+        candidates = best_endpoints(backend)
+        if not candidates:
             return None
-        if rule is None or key is None:
+
+        if rule is None or key is None:  # A request without a session uses round robin.
             if backend.pick_count is None:
                 backend.pick_count = self._find_offset()
             backend.pick_count += 1
-            here = _not_draining(here)
-            return here[backend.pick_count % len(here)]
-        if not backend.has_many_endpoints:
-            return _choose(here, key, decision.pin, decision.client_cookie)
+            candidates = _not_draining(candidates)
+            return candidates[backend.pick_count % len(candidates)]
+        if not backend.has_many_endpoints:  # No pin is needed for one IPv4 and one IPv6 address.
+            return _choose(candidates, key, decision.pin, decision.client_cookie)
+
         now = self._table_now()
         pin = self._table.look_up(endpoint_key(key), now)
         if pin is not None:
             if rule.is_shared and self._gate.must_ask(endpoint_key(key), pin, now):
-                return None
-            found = _pinned(backend, pin, here)
-            if found is not None and pin.expires_at < now + rule.quiet_s:
+                return None  # The room may have just moved, and have to wait for its old server.
+            endpoint = _pinned(backend, pin, candidates)
+            # Postpone the pin's expiry, unless that was done recently.
+            if endpoint is not None and pin.expires_at < now + rule.quiet_s:
                 self._table.touch(endpoint_key(key), pin, rule.ttl_s)
-            return found
+            return endpoint
+
         if not decision.minted:
             return None
-        chosen = _choose(here, key, decision.pin, decision.client_cookie)
+        # The key was just generated for a new cookie, so no other node can be claiming it.
+        chosen = _choose(candidates, key, decision.pin, decision.client_cookie)
         self._table.create_unclaimed(self._proposal(decision, chosen, None))
         return chosen
 
     def put_back(self, backend: Backend) -> None:
-        """Undo the pick that `find_now` has made for a request without a session."""
+        """Undo the round-robin step that `find_now` has made for a request without a session."""
         if backend.pick_count is not None:
             backend.pick_count -= 1
 
     def stays_until(self, decision: Decision[Backend], endpoint: Backend) -> float:
-        """Return the table time until which a session needs no look-up of its pin to `endpoint`."""
+        """Return until when a session may use `endpoint` without another look-up of its pin.
+
+        The time is on the stick table's clock. It is -inf if the session is not pinned there.
+        """
         rule = decision.rule
         key = decision.key
         pin = None if key is None else self._table.look_up(endpoint_key(key), self._table_now())
@@ -133,52 +155,60 @@ class EndpointChooser:
         return pin.expires_at - rule.quiet_s
 
     def of(self, key: SessionKey, backend: Backend) -> str:
-        """Return the IP address that a session is at; empty if `backend` has no host name."""
-        here = best_endpoints(backend)
+        """Return the IP address that serves a session; empty if `backend` has no endpoints."""
+        candidates = best_endpoints(backend)
         pin = self._table.look_up(endpoint_key(key), self._table_now())
-        found = None if pin is None else _pinned(backend, pin, here)
-        if found is None and here:
-            found = _choose(here, key, self._table.look_up(key, self._table_now()))
-        return "" if found is None else found.ip
+        endpoint = None if pin is None else _pinned(backend, pin, candidates)
+        if endpoint is None and candidates:
+            endpoint = _choose(candidates, key, self._table.look_up(key, self._table_now()))
+        return "" if endpoint is None else endpoint.ip
 
     async def find(
         self, decision: Decision[Backend], failed: Collection[Backend]
     ) -> Endpoint | None:
-        """Return a session's endpoint, repinning if it is in `failed`; None if none is left.
+        """Return a session's endpoint, and claim a pin to it if that is necessary.
+
+        If the pinned endpoint is in `failed`, the pin moves. Returns None if no endpoint is left.
 
         Raises:
-            SharedKeyError: a shared key stays at an endpoint that this node cannot use.
+            SharedKeyError: a key that many clients share stays pinned to an endpoint that this node
+                cannot use.
         """
         backend = decision.backend
         key = decision.key
         assert backend is not None
         if not failed:
-            found = self.find_now(decision)
-            if found is not None:
-                return found
-        here = best_endpoints(backend, failed)
-        if not here:
+            endpoint = self.find_now(decision)
+            if endpoint is not None:
+                return endpoint
+        candidates = best_endpoints(backend, failed)
+        if not candidates:
             return None
         if decision.rule is None or key is None:
-            return _not_draining(here)[0]
-        chosen = _choose(here, key, decision.pin, decision.client_cookie)
+            return _not_draining(candidates)[0]
+        chosen = _choose(candidates, key, decision.pin, decision.client_cookie)
         if not backend.has_many_endpoints:
             return chosen
+
         pin = self._table.look_up(endpoint_key(key), self._table_now())
-        if pin is not None and (found := _pinned(backend, pin, here, failed)) is not None:
+        if pin is not None and (endpoint := _pinned(backend, pin, candidates, failed)) is not None:
             if not decision.is_shared:
-                return found  # Another process has just made or moved the pin.
-            chosen, pin = found, None  # The claim only waits for the old server; see `room_gate`.
+                return endpoint  # Another process has just made or moved the pin.
+            # This claim moves nothing. It only waits until the room's old server has had time to
+            # save it; see `room_gate`.
+            chosen = endpoint
+            pin = None
         if pin is not None and not _knows(backend, pin) and self._is_news(pin):
+            # DNS may be about to give this node the pinned address too, so the pin must not move.
             return _stand_in(decision, chosen)
         try:
-            agreed = await self._table.claim(self._proposal(decision, chosen, pin))
+            agreed_pin = await self._table.claim(self._proposal(decision, chosen, pin))
         except NoQuorumError:
             # Even without agreement, the other nodes choose the same one by hashing.
             return _stand_in(decision, chosen)
         if decision.is_shared:
-            self._gate.confirm(endpoint_key(key), agreed)
-        return _pinned(backend, agreed, here, failed) or _stand_in(decision, chosen)
+            self._gate.confirm(endpoint_key(key), agreed_pin)
+        return _pinned(backend, agreed_pin, candidates, failed) or _stand_in(decision, chosen)
 
     def _is_news(self, pin: Pin) -> bool:
         """Return whether `pin` is so new that this node may have yet to learn of its address."""
@@ -186,11 +216,12 @@ class EndpointChooser:
         return now < self._first_seen.made_at(pin.stamp_ms / MS_PER_S, now) + NEWS_MS / MS_PER_S
 
     def _proposal(self, decision: Decision[Backend], chosen: Endpoint, pin: Pin | None) -> Proposal:
+        """Return a proposal to pin the session to `chosen`, in place of `pin` if there is one."""
         rule = decision.rule
         key = decision.key
         assert rule is not None
         assert key is not None
-        first = decision.pin
+        backend_pin = decision.pin
         return Proposal(
             endpoint_key(key),
             self._pool,
@@ -200,40 +231,47 @@ class EndpointChooser:
             rule.max_age_s,
             NO_BACKEND if pin is None else pin.backend,
             0 if pin is None else pin.epoch,
+            # If the pin to the backend is a short-lived trial pin, the client may have made the key
+            # up. The disk quota for such keys then applies to the new pin as well.
             is_unproven=bool(
-                not pin and first and is_on_trial(first.expires_at, self._table_now())
+                not pin and backend_pin and is_on_trial(backend_pin.expires_at, self._table_now())
             ),
             is_shared=rule.is_shared,
         )
 
 
 def _stand_in(decision: Decision[Backend], endpoint: Endpoint) -> Endpoint:
-    """Return `endpoint` as an unpinned substitute; raise for a shared key, which allows none."""
+    """Return `endpoint` as a temporary substitute, to which the session is not pinned.
+
+    Raises:
+        SharedKeyError: many clients share the key, and must all stay at the pinned endpoint.
+    """
     if decision.is_shared:
         raise SharedKeyError("the address that this shared key is pinned to cannot be used")
     return endpoint
 
 
 def _pinned(
-    backend: Backend, pin: Pin, here: Sequence[Endpoint], failed: Collection[Backend] = ()
+    backend: Backend, pin: Pin, candidates: Sequence[Endpoint], failed: Collection[Backend] = ()
 ) -> Endpoint | None:
-    """Return the endpoint that `pin` refers to, if it can be used.
+    """Return the endpoint that `pin` refers to; None if it is unknown or cannot be used.
 
-    An endpoint that this node has not probed yet is usable: the pin's maker may have probed it.
+    An endpoint that this node has not probed yet is usable, since the node that made the pin may
+    have probed it. So is an unhealthy one that is among `candidates`, since none is better then.
     """
     for endpoint in backend.endpoints:
         if (
             endpoint.code == pin.backend
             and endpoint not in failed
-            and (endpoint.accepts_pinned or endpoint.reason == NOT_PROBED or endpoint in here)
+            and (endpoint.accepts_pinned or endpoint.reason == NOT_PROBED or endpoint in candidates)
         ):
             return endpoint
     return None
 
 
-def _not_draining(here: Sequence[Endpoint]) -> list[Endpoint]:
-    """Return the endpoints that do not ask for a drain, or else all."""
-    return [endpoint for endpoint in here if not endpoint.asks_for_drain] or list(here)
+def _not_draining(candidates: Sequence[Endpoint]) -> list[Endpoint]:
+    """Return the endpoints whose health check asks for no drain; all if there are no such ones."""
+    return [endpoint for endpoint in candidates if not endpoint.asks_for_drain] or list(candidates)
 
 
 def _knows(backend: Backend, pin: Pin) -> bool:
@@ -241,23 +279,39 @@ def _knows(backend: Backend, pin: Pin) -> bool:
 
 
 def _choose(
-    here: Sequence[Endpoint], key: bytes, pin: Pin | None, sent_cookie: LbCookie | None = None
+    candidates: Sequence[Endpoint], key: bytes, pin: Pin | None, sent_cookie: LbCookie | None = None
 ) -> Endpoint:
-    """Choose by rendezvous hashing, among endpoints older than the session if there are any."""
-    if len(here) == 1:
-        return here[0]
-    if pin is not None and (pinned_ms := round(pinned_at(pin, sent_cookie) * MS_PER_S)):
-        since_ms = max(pinned_ms - NEWS_MS, min(endpoint.since_ms for endpoint in here))
-        here = [endpoint for endpoint in here if endpoint.since_ms <= since_ms]
-    return max(_not_draining(here), key=lambda endpoint: score(key, endpoint.ip, 1))
+    """Choose an endpoint by rendezvous hashing, preferring those that are older than the session.
+
+    `pin` is the session's pin to its backend, which together with `sent_cookie` shows its age.
+    """
+    if len(candidates) == 1:
+        return candidates[0]
+    if pin is not None and (pinned_at_ms := round(pinned_at(pin, sent_cookie) * MS_PER_S)):
+        # Leave out addresses that some nodes may not have known when the session began. If that
+        # would leave none, keep the oldest.
+        cutoff_ms = max(pinned_at_ms - NEWS_MS, min(endpoint.since_ms for endpoint in candidates))
+        candidates = [endpoint for endpoint in candidates if endpoint.since_ms <= cutoff_ms]
+    return max(_not_draining(candidates), key=lambda endpoint: score(key, endpoint.ip, 1))
 
 
 def endpoint_proposals(proposals: Iterable[Proposal], backend: Backend) -> list[Proposal]:
-    """Return the pins to the endpoint, for sessions that the endpoint itself has begun."""
+    """Return proposals that pin sessions to the endpoint that has issued their session ids.
+
+    `proposals` are the pins to the backend; those that only name a pool are skipped. The result is
+    empty unless `backend` is an endpoint of a host name with several addresses.
+    """
     if not isinstance(backend, Endpoint) or not backend.configured_backend.has_many_endpoints:
         return []
     return [
-        Proposal(endpoint_key(p.key), p.pool, backend.code, p.by, p.ttl_s, p.max_age_s)
-        for p in proposals
-        if not pool_named_by(p.backend)
+        Proposal(
+            endpoint_key(proposal.key),
+            proposal.pool,
+            backend.code,
+            proposal.by,
+            proposal.ttl_s,
+            proposal.max_age_s,
+        )
+        for proposal in proposals
+        if not pool_named_by(proposal.backend)
     ]

@@ -1,8 +1,9 @@
-"""Looks up the host names of backends regularly, and keeps their endpoints up to date.
+"""Resolves the host names of backends regularly, and keeps their endpoints up to date.
 
-Look-ups run on a timer, not per request, so even sessions on open connections follow a name to its
-new address. One process of a node resolves names and tells the others. While name servers are
-silent, a backend keeps the addresses that it has.
+An endpoint is one IP address of such a name. Look-ups run on a timer, not per request, so even
+sessions on open connections follow a name to its new address. One process of a node resolves the
+names, and sends the results to the others. While name servers do not answer, a backend keeps the
+addresses that it has.
 """
 
 import random
@@ -34,15 +35,17 @@ ANSWER_S: Final = 2.0
 """The time after which name servers count as silent; a later answer is still used."""
 
 GONE_AFTER: Final = 3
-"""After this many answers in a row that the name does not exist, the backend no longer has an
-address. The name of a container that restarts is missing for a moment."""
+"""How many NXDOMAIN answers (no such name) in a row remove a backend's addresses.
+
+One is not enough, because the name of a container that restarts is missing for a moment.
+"""
 
 RETURNS_MAX: Final = 2
 HOLD_S: Final = 30.0
-"""Some name servers return a few of many addresses, and others each time.
+"""The thresholds for name servers that return a different subset of a name's addresses each time.
 
 Once missing addresses have come back `RETURNS_MAX` times, an address is only considered gone after
-`HOLD_S` without it.
+it has been missing for `HOLD_S`.
 """
 
 ENDPOINTS_MAX: Final = 256
@@ -53,27 +56,27 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class _Watch:
-    """The answers for the name of one backend."""
+    """The state of the regular look-ups of one backend's host name."""
 
     pool: PoolName
     allows_loopback: bool
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     seen: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """By address: (when it first appeared, in wall-clock ms; when last seen, in trio's time)."""
+    """The current addresses, each with (first seen in wall-clock ms, last seen in trio time)."""
     left: set[str] = field(default_factory=set)
-    """Addresses that the name had before."""
+    """The addresses that the name had earlier, and has no longer."""
     returns: int = 0
-    """How often such an address has come back."""
+    """How often one of those former addresses has come back."""
     refusals: int = 0
     """How many answers in a row have said that the name does not exist."""
     fault: str = ""
-    """Why the latest look-up has failed, as logged."""
+    """The reason, as logged, why the latest look-up has failed; empty if it has not."""
     left_out: int = 0
     """How many addresses the latest answer has beyond `ENDPOINTS_MAX`."""
 
 
 class BackendResolver:
-    """Looks up the host names of the backends that `follow` gives it, with one task for each."""
+    """Resolves the host names of the backends in the pools given to `follow`, each in a task."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         """Begin without names; `on_change` is called when the addresses of a name have changed."""
@@ -82,13 +85,13 @@ class BackendResolver:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Look up until cancelled."""
+        """Host the tasks that `follow` starts, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await trio.sleep_forever()
 
     def left_out(self) -> dict[tuple[PoolName, BackendName], int]:
-        """Return how many addresses of a backend's name are not used, for each that has any."""
+        """Return the number of addresses beyond `ENDPOINTS_MAX`, for each backend that has any."""
         return {
             (watch.pool, backend.name): watch.left_out
             for backend, watch in self._watches.items()
@@ -100,7 +103,7 @@ class BackendResolver:
         return self._watches[backend].fault if backend in self._watches else ""
 
     async def look_up_new(self, pools: Iterable[Pool]) -> None:
-        """Look up, at the same time, the names not followed yet; takes at most `ANSWER_S`."""
+        """Resolve the names that are not watched yet, in parallel; takes at most `ANSWER_S`."""
         async with trio.open_nursery() as nursery:
             for pool in pools:
                 for backend in pool.backends.values():
@@ -113,30 +116,49 @@ class BackendResolver:
                         )
 
     def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
-        """Keep resolving the backends of `pools`, and stop for others in the pools in `among`."""
-        wanted = {b: pool for pool in pools for b in pool.backends.values() if b.is_named}
-        before = (b for b, watch in self._watches.items() if among is None or watch.pool in among)
-        for backend in [b for b in before if b not in wanted]:
+        """Keep resolving the host names of the backends in `pools`, and stop for other backends.
+
+        If `among` is given, backends of pools that it does not name are not stopped.
+        """
+        wanted = {
+            candidate: pool
+            for pool in pools
+            for candidate in pool.backends.values()
+            if candidate.is_named
+        }
+        watched = (
+            candidate
+            for candidate, watch in self._watches.items()
+            if among is None or watch.pool in among
+        )
+        for backend in [candidate for candidate in watched if candidate not in wanted]:
             self._watches.pop(backend).scope.cancel()
+
         assert self._nursery is not None, "`run` comes first"
         for backend, pool in wanted.items():
             if backend not in self._watches:
                 watch = self._watches[backend] = _Watch(pool.name, pool.settings.allows_loopback)
-                watch.seen = {e.ip: (e.since_ms, trio.current_time()) for e in backend.endpoints}
+                # Begin with the addresses that the backend already has, as from `look_up_new`.
+                watch.seen = {
+                    endpoint.ip: (endpoint.since_ms, trio.current_time())
+                    for endpoint in backend.endpoints
+                }
                 self._nursery.start_soon(
                     keep_running, "discovery", self._keep_polling, backend, watch
                 )
 
     async def _keep_polling(self, backend: Backend, watch: _Watch) -> None:
+        """Resolve the name regularly. After an internal error, `keep_running` calls this again."""
         if watch.scope.cancel_called:
-            return
-        if watch.fault:  # The failed task may have made a change without announcing it.
+            return  # The watch was stopped while this task was waiting to run.
+        if watch.fault:  # A run that failed may have changed the addresses without reporting it.
             self._on_change()
         try:
             with trio.CancelScope() as watch.scope:
                 while True:
                     if not await self._look_up_in_time(backend, watch):
-                        await self._look_up(backend, watch)  # Even a late answer is used.
+                        # Try again without the time-out, so that even a slow answer is used.
+                        await self._look_up(backend, watch)
                     await trio.sleep(LOOK_UP_EVERY_S * random.uniform(0.8, 1.2))
         except Exception:
             watch.fault = "an internal error"
@@ -151,8 +173,9 @@ class BackendResolver:
         return False
 
     async def _look_up(self, backend: Backend, watch: _Watch) -> None:
+        """Resolve the name once, and apply the answer or record the failure."""
         try:
-            places = await look_up(backend.address)
+            sockaddrs = await look_up(backend.address)
         except OSError as error:
             if isinstance(error, socket.gaierror) and error.errno in NO_SUCH_NAME:
                 watch.refusals += 1
@@ -161,52 +184,57 @@ class BackendResolver:
                     self._set_endpoints(backend, watch)
             self._fail(backend, watch, describe(error))
             return
+
         watch.refusals = 0
-        answer = [ip for _, (ip, _) in places if watch.allows_loopback or not is_loopback(ip)]
-        if not answer:
+        ips = [ip for _, (ip, _) in sockaddrs if watch.allows_loopback or not is_loopback(ip)]
+        if not ips:
             self._fail(backend, watch, ONLY_LOOPBACK)
             return
         if watch.fault:
             watch.fault = ""
             log.info("the name of a backend resolves again", pool=watch.pool, backend=backend.name)
-        self._record_answer(watch, answer)
+        self._record_answer(watch, ips)
         self._set_endpoints(backend, watch)
 
     def _record_answer(self, watch: _Watch, answer: list[str]) -> None:
+        """Add the addresses of a DNS answer to `watch`, and remove those that are gone."""
         watch.left_out = max(0, len(answer) - ENDPOINTS_MAX)
         now = trio.current_time()
+        # The addresses of the first answer get the time 0, as their real age is unknown.
         since_ms = int(time.time() * 1_000) if watch.seen else 0
         for ip in answer[:ENDPOINTS_MAX]:
             if ip in watch.left:
                 watch.left.discard(ip)
                 watch.returns += 1
+            # An address that is known already keeps the time at which it was first seen.
             watch.seen[ip] = watch.seen.get(ip, (since_ms, now))[0], now
+
         hold_s = HOLD_S if watch.returns >= RETURNS_MAX else 0.0
-        for ip, (_, last) in list(watch.seen.items()):
-            if last < now - hold_s or len(watch.seen) > ENDPOINTS_MAX:
+        for ip, (_, last_seen_at) in list(watch.seen.items()):
+            if last_seen_at < now - hold_s or len(watch.seen) > ENDPOINTS_MAX:
                 del watch.seen[ip]
                 if len(watch.left) < ENDPOINTS_MAX:
                     watch.left.add(ip)
 
     def _set_endpoints(self, backend: Backend, watch: _Watch) -> None:
-        before = [endpoint.ip for endpoint in backend.endpoints]
+        old_ips = [endpoint.ip for endpoint in backend.endpoints]
         set_addresses(backend, sorted((ip, since_ms) for ip, (since_ms, _) in watch.seen.items()))
-        after = [endpoint.ip for endpoint in backend.endpoints]
-        if after == before:
+        new_ips = [endpoint.ip for endpoint in backend.endpoints]
+        if new_ips == old_ips:
             return
-        if before:
+        if old_ips:
             log.info(
                 "the name of a backend resolves to different addresses",
                 pool=watch.pool,
                 backend=backend.name,
                 name=backend.address.host,
-                before=before,
-                now=after,
+                before=old_ips,
+                now=new_ips,
             )
         self._on_change()
 
     def _fail(self, backend: Backend, watch: _Watch, reason: str) -> None:
-        """Log the failure; a backend without any address becomes unhealthy, others do not."""
+        """Record a failed look-up, and log it; only a backend without any address goes down."""
         if not backend.endpoints:
             backend.reason = f"the name {backend.address.host} does not resolve: {reason}"
             backend.set_healthy(False)

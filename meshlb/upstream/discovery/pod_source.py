@@ -13,28 +13,28 @@ from meshlb.model import Address, BackendName
 
 
 class Pod(NamedTuple):
-    """A pod that serves."""
+    """A pod of a Service that can take requests."""
 
     name: str
     ip: str
     port: int
     is_draining: bool = False
-    """Whether it only keeps its sessions, and gets no new ones."""
+    """Whether the pod only keeps its existing sessions, and gets no new ones."""
 
     @property
     def backend_name(self) -> BackendName:
-        """The name of its backend."""
+        """The name of the backend that stands for this pod."""
         return BackendName(shortened(self.name))
 
     @property
     def settings(self) -> BackendSettings:
-        """The settings of its backend."""
+        """The settings of the backend that stands for this pod."""
         address = Address(self.ip, self.port)
         return BackendSettings.model_construct(name=self.backend_name, address=address)
 
 
 class PodSource(Protocol):
-    """Knows the pods of Services."""
+    """Provides the current pods of Kubernetes Services."""
 
     async def wait_for(self, sources: Iterable[ServicePort]) -> None:
         """Wait until the pods of these Services are known."""
@@ -46,7 +46,10 @@ class PodSource(Protocol):
         """Return the known pods of a Service, one for each backend, the draining ones last."""
 
     def standing(self, source: ServicePort) -> tuple[float | None, str]:
-        """Return the age of the pod list (None if never listed) and any fault (empty if none)."""
+        """Return (age of the pod list in seconds, error message) for a Service.
+
+        The age is None if the pods were never listed, and the message is empty if all is well.
+        """
 
     async def fetch(self, source: ServicePort) -> Collection[Pod] | None:
-        """Ask for the current pods of a Service; None if there is no answer."""
+        """Ask the API server for the current pods of a Service; None if it does not answer."""

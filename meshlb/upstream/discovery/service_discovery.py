@@ -1,30 +1,29 @@
-"""Finds backends that come and go: behind a DNS name, or as the pods of a Kubernetes Service.
+"""Discovers a pool's backends from a DNS name, or from the pods of a Kubernetes Service.
 
-Nodes query DNS at different moments, so one may pin a session to a backend that another has not
-seen yet. These rules make them behave alike:
+Nodes query DNS at different moments, so one node may pin a session (bind it in the shared stick
+table) to a backend that another node has not seen yet. These rules make the nodes behave alike:
 
-- The name of a backend depends only on its own record, whatever else the answer has: pins refer to
-  it.
+- The name of a backend depends only on its own DNS record, and not on the rest of the answer,
+  because pins refer to backends by name.
 - A new backend is probed before it gets new sessions. Sessions that another node has begun there
   are served at once.
-- A backend that is missing in an answer gets no new sessions, and keeps its own while it is up, for
-  at most `LEAVING_S`. So a pod that terminates continues to serve, one that was not ready for a
-  moment loses no session, and a node that learns of it later does no harm.
+- A backend that is missing from an answer is "leaving": it gets no new sessions, but keeps its own
+  while it is up, for at most `LEAVING_S`. So a pod that terminates continues to serve, a pod that
+  was not ready for a moment loses no session, and a node that learns of it later does no harm.
 - A look-up that fails, or finds no backend, changes nothing.
 - The lowest priority number of SRV records is used first (RFC 2782): the others are backups.
 - A pin to a backend that is not in the answer does not have to move if another node may have had a
-  newer answer. The name of the backend says where it is, so this node looks up only that one
-  (`Discoverer.identify`).
+  newer answer. The backend's name implies its host or address, so this node looks up just that
+  backend (`Discoverer.identify`).
 
 Pods need no look-ups, as Kubernetes announces each change; `kubernetes.terminating_pods` has their
 rules.
 
-One process of a node does the look-ups (`net.dns.service_records`), and tells the others.
+One process of a node does the look-ups (`net.dns.service_records`), and sends the results to the
+other processes.
 
-A start or reload calls `look_up_new` to fill new pools, and then `follow`. Each DNS name gets a
-task, `_keep_polling`; changes of pods arrive through `update_pods`. `identify` ends in
-`pool.unknown.decide`: pins made up to `gone_before` may move, and None means that the backend's
-fate is still unknown. That is in *table time*, the clock of the stick table.
+A start or a reload calls `look_up_new` to fill new pools, and then `follow`. Each DNS name gets a
+task, `_keep_polling`; changes of pods arrive through `update_pods`.
 """
 
 import math
@@ -67,11 +66,13 @@ FIRST_S_MAX: Final = 2.0
 """How long a start or a reload waits for the first answer for a name."""
 
 LEAVING_S: Final = 60.0
-"""How long a backend that is missing in the answers keeps its sessions, if it is up: twice the
-grace period that Kubernetes gives a pod that terminates."""
+"""How long a backend that is missing from the answers keeps its sessions, if it is up.
+
+This is twice the grace period that Kubernetes gives a pod that terminates.
+"""
 
 NEWS_S: Final = 30.0
-"""Other nodes may have an answer that is newer than this node's by a TTL plus this time."""
+"""The margin, on top of the TTL, by which another node's DNS answer may be newer than ours."""
 
 FREE_PORT_MIN: Final = 32_768
 """The first port that Linux assigns dynamically; other backends are unlikely to share one."""
@@ -80,17 +81,18 @@ IDENTIFY_S_MAX: Final = 1.8
 """The time-out for locating a pin's unknown backend in DNS; a request waits a little longer."""
 
 IDENTIFY_AGAIN_S: Final = 0.2
-"""The pause between two such look-ups while name servers fail."""
+"""The pause before that look-up is repeated, if the name servers have failed."""
 
 STALE_S_MAX: Final = 600.0
-"""Longer TTLs are treated as this one."""
+"""The cap on the TTL when `PoolDiscovery.stale_s` is computed."""
 
 FOUND_MAX: Final = 1_024
-"""The most backends of one name; the others are ignored, and all nodes ignore the same ones."""
+"""The most backends discovered for one pool. All nodes ignore the same surplus ones."""
 
 PREPARED_PODS_MAX: Final = 500
-"""About how many pods are added to new pools before a change of sites is committed, since the
-commit blocks all clients. The remaining pools are filled just afterwards, one at a time.
+"""Roughly how many pods are added to new pools before a change of Ingress sites is committed.
+
+The commit blocks all clients, so the remaining pools are filled just afterwards, one at a time.
 """
 
 _is_name = re.compile(r"[a-z0-9._-]+").fullmatch
@@ -102,29 +104,37 @@ log = structlog.get_logger()
 def backend_name(service: "ServiceAddress", source: BackendSource, domain: str) -> BackendName:
     """Return the name of the backend at `service`, the same on all nodes and for its whole life.
 
-    - `dns:`: its address, with `-` for `:`.
-    - `srv:`, if the target is in the domain of the service, like a pod: its first label.
-    - `srv:` otherwise: the whole target and the port, as one machine may have several backends.
+    - For a `dns:` source, it is the IP address, with `-` in place of `:`.
+    - For an `srv:` source whose target is in the service's `domain`, as a pod is, it is the first
+      label of the target.
+    - For other `srv:` targets, it is the whole target and the port, as one machine may have several
+      backends.
     """
-    if source.port is not None:
+    if source.port is not None:  # Only a `dns:` source has a port.
         return BackendName(service.ip.replace(":", "-"))
-    label, _, parent = service.host.partition(".")
-    return BackendName(shortened(label if parent == domain else f"{service.host}-{service.port}"))
+    label, _, parent_domain = service.host.partition(".")
+    return BackendName(
+        shortened(label if parent_domain == domain else f"{service.host}-{service.port}")
+    )
 
 
 @dataclass(slots=True, eq=False)
 class PoolDiscovery:
-    """The state of discovery for one pool.
+    """The state of DNS discovery for one pool.
 
     Attributes:
-        answered_at: when the latest answer with backends was asked for, in table time; None if
+        servers: the name servers that the pool's settings list.
+        look_up_now: set to bring the next look-up forward.
+        answered: set, and replaced, whenever a look-up has ended, even with a failure.
+        answered_at: when the latest successful look-up began, on the stick table's clock; None if
             there was none yet.
         fault: why the latest look-up has failed; empty if it has not.
-        stale_s: how much older than another node's the answer may be.
+        stale_s: how much older this node's DNS answer may be than another node's.
         domain: the domain of the service; empty if not known yet.
-        port: the port of all backends in that domain; 0 if they have different ones.
+        port: the port of all backends in that domain; 0 if they may have different ones.
         left_out: how many backends the latest answer has beyond `FOUND_MAX`.
-        leaving: until when missing backends keep their sessions, on trio's clock.
+        leaving: for each backend that is missing from the answers, the time on trio's clock until
+            which it keeps its sessions.
     """
 
     source: BackendSource
@@ -145,34 +155,43 @@ class PoolDiscovery:
         settings = pool.settings
         return (self.source, self.servers) == (settings.discover, settings.resolvers)
 
-    def record_answer(self, answer: "DnsAnswer", asked_at: float) -> None:
-        """Record an answer that has backends."""
+    def record_answer(self, answer: "DnsAnswer", queried_at: float) -> None:
+        """Record a DNS answer that lists backends, and the time at which it was requested."""
         self.fault = ""
-        self.answered_at = asked_at
+        self.answered_at = queried_at
         self.domain = answer.domain
         self.stale_s = max(self.stale_s, min(answer.ttl_s, STALE_S_MAX) + NEWS_S)
-        inside = {s.port for s in answer.services if s.host.partition(".")[2] == answer.domain}
-        port = inside.pop() if len(inside) == 1 else 0
+        # `port` lets this node reach a backend of which it knows only the name. Even if all
+        # backends have the same port now, a new one is unlikely to share a dynamic port.
+        ports_in_domain = {
+            service.port
+            for service in answer.services
+            if service.host.partition(".")[2] == answer.domain
+        }
+        port = ports_in_domain.pop() if len(ports_in_domain) == 1 else 0
         self.port = port if port < FREE_PORT_MIN else 0
 
     def backends(
         self, answer: "DnsAnswer", known: Mapping[BackendName, BackendSettings]
     ) -> dict[BackendName, BackendSettings]:
-        """Return the backends of an answer, by name.
+        """Return the settings of the backends in a DNS answer, by name, and update `left_out`.
 
-        If two have the same name, the one with the lower priority number is used, then the one with
-        the lower port.
+        If two backends have the same name, the one with the lower priority number is used, then the
+        one with the lower port. `known` holds the backends that were discovered earlier.
         """
-        groups: dict[int, list[ServiceAddress]] = {}
+        by_priority: dict[int, list[ServiceAddress]] = {}
         for service in answer.services:
-            groups.setdefault(service.priority, []).append(service)
+            by_priority.setdefault(service.priority, []).append(service)
+
+        # The best priority gets backup level 0, which means that its backends are not backups.
         found: dict[BackendName, BackendSettings] = {}
-        for backup, priority in enumerate(sorted(groups)):
-            group = self._settings_of(groups[priority], answer.domain, known, backup)
+        for backup_level, priority in enumerate(sorted(by_priority)):
+            group = self._settings_of(by_priority[priority], answer.domain, known, backup_level)
             found = {**group, **found}
+
         self.left_out = max(0, len(found) - FOUND_MAX)
-        first = sorted(found.values(), key=lambda settings: (settings.backup, settings.name))
-        return {settings.name: settings for settings in first[:FOUND_MAX]}
+        ranked = sorted(found.values(), key=lambda settings: (settings.backup, settings.name))
+        return {settings.name: settings for settings in ranked[:FOUND_MAX]}
 
     def _settings_of(
         self,
@@ -181,11 +200,14 @@ class PoolDiscovery:
         known: Mapping[BackendName, BackendSettings],
         backup: int,
     ) -> dict[BackendName, BackendSettings]:
-        """Return the backends of one priority."""
+        """Return the settings of the backends that have one SRV priority, by name."""
         weights = [service.weight for service in services]
+        # Scale the SRV weights so that the highest becomes `WEIGHT_MAX`. A weight of 0 becomes 1
+        # below, and should be tiny next to the others (RFC 2782). Without a 0, only scale down.
         scale = WEIGHT_MAX / max([1, *weights])
-        if all(weights):  # Next to others, a weight of 0 means next to nothing (RFC 2782).
+        if all(weights):
             scale = min(1.0, scale)
+
         found: dict[BackendName, BackendSettings] = {}
         for service in sorted(services, key=lambda s: (s.host, s.port, s.ip)):
             name = backend_name(service, self.source, domain)
@@ -193,16 +215,17 @@ class PoolDiscovery:
                 continue
             weight = max(1, int(service.weight * scale))
             if service.ip:
-                at = service.host, service.port, service.ip
-                found[name] = _settings(name, *at, weight=weight, backup=backup)
+                host_port_ip = service.host, service.port, service.ip
+                found[name] = _settings(name, *host_port_ip, weight=weight, backup=backup)
             elif name in known:
+                # The target could not be resolved just now, so it keeps its known address.
                 found[name] = known[name].model_copy(update={"weight": weight, "backup": backup})
         return found
 
 
 @dataclass(slots=True, eq=False)
 class PodDiscovery:
-    """The state of discovery for a pool of pods; the attributes are those of `PoolDiscovery`."""
+    """The state of discovery for a pool of pods; `PoolDiscovery` explains the attributes."""
 
     source: ServicePort
     answered_at: float | None = None
@@ -238,12 +261,15 @@ async def _find_host(host: str, servers: Sequence[Address]) -> str:
 
 
 class Discoverer:
-    """Looks up the names of the pools that `follow` gives it, with one task for each.
+    """Keeps the discovered backends of the pools that are given to `follow` up to date.
+
+    Each DNS name has a task of its own, and one task applies the changes of pods. This class also
+    searches for backends that pins name but that this node does not know (`identify`).
 
     Attributes:
         on_found: called after `on_change` with the pool and its new backends.
-        find_listed: looks for a backend of a pool without a DNS name in the newer configurations of
-            other nodes, and returns its address; None if this node has no cluster.
+        find_listed: returns the address that the newer configuration of another node gives for a
+            backend of a pool without discovery. The attribute is None if this node has no cluster.
         open_pods: returns the source of pods; called only once a pool needs it.
     """
 
@@ -256,11 +282,12 @@ class Discoverer:
         look_up: LookUp = _look_up,
         find_host: FindHost = _find_host,
     ) -> None:
-        """Use these parts.
+        """Create a discoverer that follows no pool yet.
 
         Args:
-            on_change: called with the pools whose backends have changed.
-            table_now: the clock that gives pins their time.
+            pools: returns the pools that are currently in use.
+            on_change: called with the names of the pools whose backends have changed.
+            table_now: returns the time on the stick table's clock, by which pins are dated.
         """
         self._pools = pools
         self._on_change = on_change
@@ -282,12 +309,13 @@ class Discoverer:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Look up until cancelled."""
+        """Apply changes of pods, and host the tasks that poll DNS, until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             await keep_running("discovery", self._update_due)
 
     async def _update_due(self) -> None:
+        """Update the queued pools of pods one at a time, and let other tasks run in between."""
         while True:
             while self._due:
                 began_at = trio.current_time()
@@ -300,39 +328,53 @@ class Discoverer:
         """Return the state of discovery for a pool; None if it has no `discover`."""
         if (discovery := self._by_pods.get(pool)) is None:
             return self._followed.get(pool)
+        # Only the pod source knows how old its list is, so refresh these fields now.
         age_s, discovery.fault = self._pods.standing(discovery.source)
         discovery.answered_at = None if age_s is None else self._table_now() - age_s
         return discovery
 
     def left_out(self) -> dict[PoolName, int]:
         """Return how many backends beyond `FOUND_MAX` are not used, for each pool that has any."""
-        known: dict[PoolName, PoolDiscovery | PodDiscovery] = {**self._followed, **self._by_pods}
-        return {name: discovery.left_out for name, discovery in known.items() if discovery.left_out}
+        discoveries: dict[PoolName, PoolDiscovery | PodDiscovery] = {
+            **self._followed,
+            **self._by_pods,
+        }
+        return {
+            name: discovery.left_out
+            for name, discovery in discoveries.items()
+            if discovery.left_out
+        }
 
     async def look_up_new(self, pools: Collection[Pool], among: Among = None) -> None:
-        """Look up, at the same time, names that are not followed yet; takes at most `FIRST_S_MAX`.
+        """Fill the pools whose DNS name or Service is not followed yet with their first backends.
 
-        The pools are not in use yet; afterwards they have the backends.
+        The look-ups run in parallel, and the wait for them takes at most `FIRST_S_MAX`. The pools
+        are not in use yet. `among` is given if only the pools that it names are changing.
         """
         with trio.move_on_after(FIRST_S_MAX):
             async with trio.open_nursery() as nursery:
                 for pool in pools:
                     source = pool.settings.discover
-                    known = self._followed.get(pool.name)
-                    if isinstance(source, BackendSource) and not (known and known.is_of(pool)):
+                    discovery = self._followed.get(pool.name)
+                    if isinstance(source, BackendSource) and not (
+                        discovery and discovery.is_of(pool)
+                    ):
                         nursery.start_soon(run_once, "discovery", self._poll_first, pool, source)
-                if new := self._new_services(pools):
-                    await self._pods.wait_for(new.values())
-        # `among` is set if only some pools change; see `PREPARED_PODS_MAX`.
-        room = math.inf if among is None else PREPARED_PODS_MAX
+                if new_services := self._new_services(pools):
+                    await self._pods.wait_for(new_services.values())
+
+        # A change of only some pools must not take long; see `PREPARED_PODS_MAX`.
+        pod_budget = math.inf if among is None else PREPARED_PODS_MAX
         for pool, service in self._new_services(pools).items():
             # At start-up the pool is already in use, and `follow` fills it.
-            if not pool.chooser.balancer.is_notified and room > 0:
+            is_in_use = pool.chooser.balancer.is_notified
+            if not is_in_use and pod_budget > 0:
                 with Contained("discovery"):
-                    room -= len(self._list_pods(pool, PodDiscovery(service)))
+                    pod_budget -= len(self._list_pods(pool, PodDiscovery(service)))
                 await trio.lowlevel.checkpoint()
 
     async def _poll_first(self, pool: Pool, source: BackendSource) -> None:
+        """Give a new pool the backends of a first DNS look-up, if that succeeds."""
         discovery = PoolDiscovery(source, pool.settings.resolvers)
         try:
             answer = await self._look_up(source, discovery.servers)
@@ -344,14 +386,20 @@ class Discoverer:
                 arrive(backend)
 
     def follow(self, pools: Collection[Pool], among: Among = None) -> None:
-        """Discover backends for `pools` from now on, and stop for other pools named in `among`."""
+        """Discover backends for `pools` from now on, and stop doing so for other pools.
+
+        If `among` is given, pools that it does not name are not stopped.
+        """
         self._follow_pods(pools, among)
-        wanted = {p.name: p for p in pools if isinstance(p.settings.discover, BackendSource)}
+        wanted = {
+            pool.name: pool for pool in pools if isinstance(pool.settings.discover, BackendSource)
+        }
         for name, discovery in list(self._followed.items()):
             if among is not None and name not in among:
                 continue
             if name not in wanted or not discovery.is_of(wanted[name]):
                 self._followed.pop(name).scope.cancel()
+
         assert self._nursery is not None, "`run` comes first"
         for name, pool in wanted.items():
             if name not in self._followed:
@@ -380,32 +428,42 @@ class Discoverer:
         }
 
     def _follow_pods(self, pools: Collection[Pool], among: Among) -> None:
-        new = {
+        """Do the work of `follow` for the pools whose backends are the pods of a Service."""
+        new_discoveries = {
             pool.name: PodDiscovery(source) for pool, source in self._new_services(pools).items()
         }
-        if not (new or self._by_pods):
-            return
+        if not (new_discoveries or self._by_pods):
+            return  # Avoid opening the pod source if no pool needs it.
+
         wanted = {pool.name for pool in pools if isinstance(pool.settings.discover, ServicePort)}
         for name in set(self._by_pods if among is None else among) - wanted:
             self._by_pods.pop(name, None)
-        self._by_pods |= new
-        sources = {each.source.namespace: each.source for each in self._by_pods.values()}
+        self._by_pods |= new_discoveries
+        # Whole namespaces are watched, so one Service of each is enough.
+        sources = {
+            discovery.source.namespace: discovery.source for discovery in self._by_pods.values()
+        }
         self._pods.follow(sources.values())
-        # A change of protocol recreates the backends, so mark the terminating ones again.
-        due = sorted(name for name in wanted if name in new or self._by_pods[name].leaving)
-        self._update(name for name in due if among is None or name not in new)
+
+        # Pools with terminating pods are updated too: a change of a pool's protocol recreates its
+        # backends, which then have to be marked as leaving again.
+        to_update = sorted(
+            name for name in wanted if name in new_discoveries or self._by_pods[name].leaving
+        )
+        # If only some pools change, the new ones are queued instead; see `PREPARED_PODS_MAX`.
+        self._update(name for name in to_update if among is None or name not in new_discoveries)
         if among is not None:
-            self._make_due(new)
+            self._make_due(new_discoveries)
 
     def update_pods(self, services: Collection[tuple[str, str]]) -> None:
         """Apply the current pods of these Services, each given by its namespace and name.
 
-        One pool is updated at once. Clients are served before each further one.
+        One pool is updated at once. The others are queued, so that clients are served in between.
         """
         self._make_due(
             name
-            for name, each in self._by_pods.items()
-            if (each.source.namespace, each.source.service) in services
+            for name, discovery in self._by_pods.items()
+            if (discovery.source.namespace, discovery.source.service) in services
         )
         if self._due:
             self._update_next()
@@ -436,84 +494,101 @@ class Discoverer:
             self._nursery.start_soon(keep_running, "discovery", update)
 
     def _announce(self, name: PoolName) -> None:
-        """Announce all backends of a pool, since an internal error may have hidden a change."""
+        """Report all backends of a pool as new, as an internal error may have hidden a change."""
         pool = self._pools()[name]
         self._on_change({name})
         self.on_found(pool, list(pool.backends.values()))
 
     def _update(self, names: Iterable[PoolName]) -> None:
+        """Bring these pools up to date with their pods, and report the changes."""
         pools = self._pools()
         changed = []
         for name in names:
-            pool, discovery = pools[name], self._by_pods[name]
-            before = _standing_of(pool)
+            pool = pools[name]
+            discovery = self._by_pods[name]
+            old_snapshot = _standing_of(pool)
             with Contained("discovery") as listing:
-                new = self._list_pods(pool, discovery)
+                new_backends = self._list_pods(pool, discovery)
             if listing.has_failed:
                 self._retry(name)
                 continue
-            if new or before != _standing_of(pool):
-                _log_change(pool, new, discovery.leaving)
-                changed.append((pool, new))
+            if new_backends or old_snapshot != _standing_of(pool):
+                _log_change(pool, new_backends, discovery.leaving)
+                changed.append((pool, new_backends))
+
         if changed:
             self._on_change({pool.name for pool, _ in changed})
-        for pool, new in changed:
-            self.on_found(pool, new)
+        for pool, new_backends in changed:
+            self.on_found(pool, new_backends)
 
     def _list_pods(self, pool: Pool, discovery: PodDiscovery) -> list[Backend]:
         """Make the pods of its Service the backends of `pool`; return those that are new."""
         pods = self._pods.pods(discovery.source)
-        ending = {pod.backend_name for pod in pods if pod.is_draining}
+        draining_names = {pod.backend_name for pod in pods if pod.is_draining}
         found = _permitted(pool, {pod.backend_name: pod.settings for pod in pods})
-        used = sorted(list(found)[:FOUND_MAX])
-        discovery.left_out, discovery.leaving = len(found) - len(used), ending.intersection(used)
-        back = {backend.name for backend in pool.backends.values() if backend.is_retired} - ending
-        new = pool.set_discovered([found[name] for name in used], returned=back)
-        for name in set(used) - {backend.name for backend in pool.settings.backends}:
+        used_names = sorted(list(found)[:FOUND_MAX])
+        discovery.left_out = len(found) - len(used_names)
+        discovery.leaving = draining_names.intersection(used_names)
+
+        # A retired backend whose pod is not draining has come back, and starts with a fresh state.
+        retired_names = {backend.name for backend in pool.backends.values() if backend.is_retired}
+        returned_names = retired_names - draining_names
+        new_backends = pool.set_discovered(
+            [found[name] for name in used_names], returned=returned_names
+        )
+        # A backend that the configuration lists takes precedence over a pod with the same name.
+        for name in set(used_names) - {backend.name for backend in pool.settings.backends}:
             backend = pool.backends[name]
-            backend.set_presence(DnsPresence.LEAVING if name in ending else DnsPresence.PRESENT)
-        return new
+            backend.set_presence(
+                DnsPresence.LEAVING if name in draining_names else DnsPresence.PRESENT
+            )
+        return new_backends
 
     async def _identify_pod(self, pool: Pool, unknown: UnknownBackend, source: ServicePort) -> None:
-        """Ask the API server whether the pod exists; if so, the watch will bring it in a moment."""
-        asked_at = self._table_now()
+        """Ask the API server whether a pin's unknown pod exists, and wake the waiting clients."""
+        queried_at = self._table_now()
         gone_before = None
         with own_time.move_on_after(IDENTIFY_S_MAX):
             pods = await self._pods.fetch(source)
             if pods is not None and any(pod.backend_name == unknown.name for pod in pods):
+                # The pod exists, so the watch of the Service will add it in a moment.
                 await unknown.decided.wait()
             elif pods is not None:
-                gone_before = asked_at
+                gone_before = queried_at
         pool.unknown.decide(unknown.name, gone_before=gone_before)
-        if (current := self._pools().get(pool.name, pool)) is not pool:  # It was reloaded.
-            current.unknown.decide(unknown.name, gone_before=gone_before)
+        # A reload may have replaced the pool in the meantime.
+        if (current_pool := self._pools().get(pool.name, pool)) is not pool:
+            current_pool.unknown.decide(unknown.name, gone_before=gone_before)
 
-    # Looking up
+    # Polling DNS
 
     async def _keep_polling(self, name: PoolName, discovery: PoolDiscovery) -> None:
+        """Poll a pool's DNS name. After an internal error, `keep_running` calls this again."""
         if discovery.scope.cancel_called:
-            return
-        if discovery.fault:
+            return  # Discovery was stopped while this task was waiting to run.
+        if discovery.fault:  # The previous run ended with an internal error.
             self._announce(name)
         try:
             with trio.CancelScope() as discovery.scope:
                 while True:
                     pause_s = await self._poll(name, discovery)
                     polled_at = trio.current_time()
-                    next_at = polled_at + pause_s
-                    while (now := trio.current_time()) < next_at:
+                    next_poll_at = polled_at + pause_s
+                    # Until the next look-up, wake whenever a leaving backend is due for removal.
+                    while (now := trio.current_time()) < next_poll_at:
                         self._remove_missing(name, discovery, now)
-                        with trio.move_on_at(min([next_at, *discovery.leaving.values()])):
+                        with trio.move_on_at(min([next_poll_at, *discovery.leaving.values()])):
                             await discovery.look_up_now.wait()
                             discovery.look_up_now = trio.Event()
-                            next_at = min(next_at, polled_at + TTL_S_MIN)
+                            # Even look-ups on request are at least `TTL_S_MIN` apart.
+                            next_poll_at = min(next_poll_at, polled_at + TTL_S_MIN)
         except Exception:
             discovery.fault = "an internal error"
             raise
 
     async def _poll(self, name: PoolName, discovery: PoolDiscovery) -> float:
-        """Look up once; return the pause until the next time."""
-        asked_at = self._table_now()
+        """Resolve the pool's DNS name and apply the answer; return the time to the next poll."""
+        queried_at = self._table_now()
         try:
             answer = await self._look_up(discovery.source, discovery.servers)
         except NameServerError as error:
@@ -527,17 +602,18 @@ class Discoverer:
                 name, discovery, ONLY_LOOPBACK if listed else "the DNS answer lists no backend"
             )
             return RETRY_S
+
         if discovery.fault:
             log.info(
                 "discovery of a pool's backends works again", pool=name, name=str(discovery.source)
             )
-        discovery.record_answer(answer, asked_at)
+        discovery.record_answer(answer, queried_at)
         self._apply_answer(pool, discovery, found)
         self._answered(discovery)
         return min(max(answer.ttl_s, TTL_S_MIN), TTL_S_MAX)
 
     def _fail(self, name: PoolName, discovery: PoolDiscovery, reason: str) -> None:
-        """Keep the known backends; log each reason once."""
+        """Record a failed look-up, and log it if the reason has changed. The backends stay."""
         if reason != discovery.fault:
             discovery.fault = reason
             log.warning(
@@ -558,71 +634,92 @@ class Discoverer:
     def _apply_answer(
         self, pool: Pool, discovery: PoolDiscovery, found: dict[BackendName, BackendSettings]
     ) -> None:
-        """Make `pool` use the backends in an answer, and those that are leaving."""
+        """Give `pool` the backends of a DNS answer, and let the missing ones begin to leave."""
         now = trio.current_time()
-        staying = {settings.name: settings for settings in pool.found}
-        for name in staying.keys() - found.keys():
+        previous = {settings.name: settings for settings in pool.found}
+        for name in previous.keys() - found.keys():
             if name not in discovery.leaving:
                 discovery.leaving[name] = now + LEAVING_S
         for name in found.keys() & discovery.leaving.keys():
             del discovery.leaving[name]
-        leaving = {name: staying[name] for name in discovery.leaving if name in staying}
+        leaving = {name: previous[name] for name in discovery.leaving if name in previous}
         self._set_backends(pool, discovery, {**found, **leaving})
 
     def _remove_missing(self, name: PoolName, discovery: PoolDiscovery, now: float) -> None:
         """Remove the backends that have been missing for long enough."""
-        gone = {backend for backend, until in discovery.leaving.items() if until <= now}
+        gone = {gone_name for gone_name, remove_at in discovery.leaving.items() if remove_at <= now}
         if gone:
-            for backend in gone:
-                del discovery.leaving[backend]
+            for gone_name in gone:
+                del discovery.leaving[gone_name]
             pool = self._pools()[name]
             self._set_backends(
-                pool, discovery, {s.name: s for s in pool.found if s.name not in gone}
+                pool,
+                discovery,
+                {settings.name: settings for settings in pool.found if settings.name not in gone},
             )
 
     def _set_backends(
         self, pool: Pool, discovery: PoolDiscovery, found: Mapping[BackendName, BackendSettings]
     ) -> None:
-        before = _standing_of(pool)
-        gone = {backend.name for backend in pool.backends.values() if backend.is_retired}
-        back = gone - discovery.leaving.keys()
-        new = pool.set_discovered([found[name] for name in sorted(found)], returned=back)
+        """Make `found` the discovered backends of `pool`, and report the change if there is one."""
+        old_snapshot = _standing_of(pool)
+        # A retired backend that is no longer leaving is back in DNS, and starts with a fresh state.
+        retired_names = {backend.name for backend in pool.backends.values() if backend.is_retired}
+        returned_names = retired_names - discovery.leaving.keys()
+        new_backends = pool.set_discovered(
+            [found[name] for name in sorted(found)], returned=returned_names
+        )
+
+        # A backend that the configuration lists takes precedence over a discovered one.
         for name in found.keys() - {backend.name for backend in pool.settings.backends}:
             backend = pool.backends[name]
             if name in discovery.leaving:
                 backend.set_presence(DnsPresence.LEAVING)
-            elif backend in new:
+            elif backend in new_backends:
                 arrive(backend)
             elif backend.presence is DnsPresence.LEAVING:
                 backend.set_presence(DnsPresence.PRESENT)
-        if new or _standing_of(pool) != before:
-            _log_change(pool, new, discovery.leaving)
+
+        if new_backends or _standing_of(pool) != old_snapshot:
+            _log_change(pool, new_backends, discovery.leaving)
             self._on_change({pool.name})
-            self.on_found(pool, new)
+            self.on_found(pool, new_backends)
 
     # Pins to backends that are not in the answer
 
     def identify(self, pool: Pool, unknown: UnknownBackend) -> None:
-        """Find out whether the backend that a pin refers to exists, and tell `pool`."""
+        """Find out whether the unknown backend that a pin names exists, and tell `pool`.
+
+        The result goes to `pool.unknown.decide`, now or from a task. Pins that were made up to
+        `gone_before`, on the stick table's clock, may then move. None means that it is still
+        unknown whether the backend exists.
+        """
         if pool.settings.discover is None:
             if self.find_listed is None or self._nursery is None:
+                # There is no other node to ask, so all pins to this backend may move.
                 pool.unknown.decide(unknown.name, gone_before=math.inf)
             else:
                 self._search(pool, unknown, partial(self._ask_others, pool.name, unknown.name))
             return
+
         discovery = self.of(pool.name)
         if discovery is None or self._nursery is None:
             pool.unknown.decide(unknown.name, gone_before=None)
             return
         if discovery.answered_at is not None:
             # A pin made before this time cannot come from a newer answer than this node has.
-            known_to_all = discovery.answered_at - discovery.stale_s
-            made_at = unknown.made_at
-            if self.has_slower_member():  # Its new pins look old.
-                made_at = max(made_at, pool.unknown.first_seen.at(unknown.name, self._table_now()))
-            if made_at <= known_to_all:
-                pool.unknown.decide(unknown.name, gone_before=known_to_all)
+            conclusive_until = discovery.answered_at - discovery.stale_s
+            pin_made_at = unknown.made_at
+            if self.has_slower_member():
+                # The new pins of a node whose clock is behind look old, so count a pin as no older
+                # than the first time that this node saw the backend's name.
+                pin_made_at = max(
+                    pin_made_at, pool.unknown.first_seen.at(unknown.name, self._table_now())
+                )
+            if pin_made_at <= conclusive_until:
+                pool.unknown.decide(unknown.name, gone_before=conclusive_until)
                 return
+
         if isinstance(discovery, PodDiscovery):
             self._search(
                 pool, unknown, partial(self._identify_pod, pool, unknown, discovery.source)
@@ -634,12 +731,13 @@ class Discoverer:
     def _search(
         self, pool: Pool, unknown: UnknownBackend, job: Callable[[], Awaitable[None]]
     ) -> None:
-        """Run `job` in a task. If it fails, clients stop waiting, and their pins stay."""
+        """Run `job` in a task. After a bug in it, the clients stop waiting, and their pins stay."""
 
         async def search() -> None:
             with Contained("discovery"):
                 await job()
                 return
+            # This is reached only if `Contained` has swallowed an exception.
             pool.unknown.decide(unknown.name, gone_before=None)
 
         assert self._nursery is not None
@@ -648,18 +746,19 @@ class Discoverer:
     async def _ask_others(self, pool_name: PoolName, name: BackendName) -> None:
         """Look for the backend `name` at other nodes, which may have a newer configuration.
 
-        It gets no new sessions from this node until this node's configuration has it too.
+        If it is found, it is added as a leaving backend. So it serves its pinned sessions, but gets
+        no new ones from this node until this node's configuration has it too.
         """
         assert self.find_listed is not None
-        asked_at = self._table_now()
+        queried_at = self._table_now()
         address = await self.find_listed(pool_name, name)
         pool = self._pools().get(pool_name)
         if pool is None:
             return
         if address is not None and pool.settings.discover is None and name not in pool.backends:
             settings = BackendSettings.model_construct(name=name, address=address, weight=1)
-            new = pool.set_discovered([*pool.found, settings][-FOUND_MAX:])
-            for backend in new:
+            new_backends = pool.set_discovered([*pool.found, settings][-FOUND_MAX:])
+            for backend in new_backends:
                 backend.set_presence(DnsPresence.LEAVING)
             log.info(
                 "added a backend from another node's configuration, for existing sessions only",
@@ -667,30 +766,33 @@ class Discoverer:
                 backend=name,
             )
             self._on_change({pool.name})
-            self.on_found(pool, new)
-        pool.unknown.decide(name, gone_before=asked_at)
+            self.on_found(pool, new_backends)
+        pool.unknown.decide(name, gone_before=queried_at)
 
     async def _identify(
         self, pool_name: PoolName, name: BackendName, discovery: PoolDiscovery
     ) -> None:
         """Look up one unknown backend in DNS, add it if it exists, and wake its waiting clients."""
-        asked_at = self._table_now()
+        queried_at = self._table_now()
         settings: BackendSettings | None = None
         gone_before: float | None = None
         with own_time.move_on_after(IDENTIFY_S_MAX):
             settings = await self._locate(name, discovery)
-            gone_before = asked_at
+            gone_before = queried_at
+
         pool = self._pools().get(pool_name)
         if pool is None or self._followed.get(pool_name) is not discovery:
-            return
+            return  # A reload has removed the pool or changed its discovery in the meantime.
         if settings and name not in pool.backends and _permitted(pool, {name: settings}):
-            # It is treated as leaving until an answer has it.
+            # The backend is treated as leaving until a regular DNS answer lists it.
             discovery.leaving[name] = trio.current_time() + LEAVING_S
-            self._set_backends(pool, discovery, {**{s.name: s for s in pool.found}, name: settings})
+            self._set_backends(
+                pool, discovery, {**{known.name: known for known in pool.found}, name: settings}
+            )
         pool.unknown.decide(name, gone_before=gone_before)
 
     async def _locate(self, name: BackendName, discovery: PoolDiscovery) -> BackendSettings | None:
-        """Return the backend of that name once name servers answer; None if there is none."""
+        """Return the named backend's settings, or None if it is gone; retries while DNS fails."""
         while True:
             if _says_where(name, discovery):
                 try:
@@ -698,21 +800,27 @@ class Discoverer:
                 except NameServerError:
                     await trio.sleep(IDENTIFY_AGAIN_S)
             else:
+                # Wait for the pool's next regular look-up. It may list the backend, or reveal the
+                # port that all backends use.
                 discovery.look_up_now.set()
                 await discovery.answered.wait()
 
     async def _find(self, name: BackendName, discovery: PoolDiscovery) -> BackendSettings | None:
-        """Locate the backend of that name by its name alone; return None if there is none."""
+        """Derive a backend's address from its name, which reverses `backend_name`.
+
+        Returns None if there is no such backend.
+        """
         source = discovery.source
-        if source.port is not None:
+        if source.port is not None:  # With a `dns:` source, the name is the IP address.
             ip = name if "." in name else name.replace("-", ":")
             try:
                 ip_address(ip)
             except ValueError:
                 return None
             return _settings(name, source.name, source.port, ip)
+
         host, _, port = name.rpartition("-")
-        if "." not in name:
+        if "." not in name:  # The name is the first label of a host in the service's domain.
             host = f"{name}.{discovery.domain}"
             port = str(discovery.port)
         ip = await self._find_host(host, discovery.servers)
@@ -726,9 +834,10 @@ def _permitted(
     if pool.settings.allows_loopback:
         return found
     return {
-        name: each
-        for name, each in found.items()
-        if not is_loopback(getattr(each.address, "ip", each.address.host))
+        name: settings
+        for name, settings in found.items()
+        # An address from DNS has an `ip`; the address of a pod has its IP address as `host`.
+        if not is_loopback(getattr(settings.address, "ip", settings.address.host))
     }
 
 
@@ -754,9 +863,9 @@ def arrive(backend: Backend) -> None:
 
 
 def _says_where(name: BackendName, discovery: PoolDiscovery) -> bool:
-    """Return whether the name of a backend is enough to find it; see `backend_name`."""
-    if discovery.source.port is not None:
+    """Return whether a backend's host and port follow from its name; see `backend_name`."""
+    if discovery.source.port is not None:  # With a `dns:` source, the name is the IP address.
         return True
-    if "." not in name:
+    if "." not in name:  # A first label lacks the port, so all backends must share one.
         return bool(discovery.port)
     return _ends_with_port(name) is not None

@@ -1,4 +1,4 @@
-"""Backends that pins refer to, but that this node does not know yet.
+"""Tracks backends that pins (stick-table entries) name, but that this node does not know yet.
 
 Nodes look up the DNS name of a pool at different moments. So a pin may refer to a backend that
 another node has found a moment ago, and the pin must not move because of that. An `UnknownBackend`
@@ -20,7 +20,7 @@ from meshlb.upstream.backend import Backend
 UNKNOWN_MAX: Final = 1_024
 """The most unknown backends of one pool; beyond that the oldest is forgotten.
 
-The next pin that refers to it starts over.
+The next pin that refers to a forgotten backend starts a new search for it.
 """
 
 AGAIN_S: Final = 2.0
@@ -35,7 +35,7 @@ FIRST_SEEN_S: Final = 3_600.0
 
 
 class FirstSeen:
-    """Dates pins by when this node first saw them, because a stamp may be from a wrong clock."""
+    """Dates pins by when this node first saw them, as a timestamp may be from a wrong clock."""
 
     __slots__ = ("_at", "_used_at")
 
@@ -44,7 +44,7 @@ class FirstSeen:
         self._used_at = -math.inf
 
     def at(self, subject: Hashable, now: float) -> float:
-        """Return when this was first called for `subject`."""
+        """Return when `subject` was first seen, which is `now` if this is the first call for it."""
         if now > self._used_at + FIRST_SEEN_S:
             self._at.clear()
         self._used_at = now
@@ -53,26 +53,29 @@ class FirstSeen:
         return self._at[subject]
 
     def made_at(self, stamped_at: float, now: float) -> float:
-        """Return the time of a pin's stamp, or when it was first seen if that is earlier."""
-        is_ahead = stamped_at > now or stamped_at in self._at
-        return min(stamped_at, self.at(stamped_at, now)) if is_ahead else stamped_at
+        """Return a pin's timestamp, or when that timestamp was first seen if that is earlier."""
+        # Only timestamps from the future are recorded. They keep their date once the clock passes
+        # them.
+        was_in_future = stamped_at > now or stamped_at in self._at
+        return min(stamped_at, self.at(stamped_at, now)) if was_in_future else stamped_at
 
 
 class UnknownBackend(Backend):
     """Stands in for a backend until this node knows whether it exists.
 
     Attributes:
-        decided: set once the pool has the backend, or the backend is known to be gone, or that
-            cannot be found out.
-        gone_before: pins made up to this time, in table time, refer to a backend that is gone.
-        again_at: the earliest time for the next attempt, if the last one had no result.
+        decided: set once the pool has the backend, or the backend is known to be gone, or the
+            search has ended without a result.
+        gone_before: the backend is known to be gone for pins that were made up to this time, on the
+            stick table's clock. A later pin may refer to a new backend with the same name.
+        again_at: the earliest time for the next search, if the last one had no result.
         made_at: when the first pin that refers to the backend was made.
     """
 
     __slots__ = ("again_at", "decided", "gone_before", "made_at")
 
     def __init__(self, name: BackendName, made_at: float) -> None:
-        """Create it for a pin that was made at `made_at`."""
+        """Create the placeholder for a pin that was made at `made_at`."""
         super().__init__(BackendSettings.model_construct(name=name, address=Address("", 0)))
         self.made_at = made_at
         self.decided = trio.Event()
@@ -85,16 +88,24 @@ class UnknownBackends:
     def __init__(
         self, identify: Callable[[UnknownBackend], None], table_now: Callable[[], float]
     ) -> None:
-        """`identify` looks for a backend, and must lead to a call of `decide` or `found`."""
+        """Begin without unknown backends; `table_now` is the stick table's clock.
+
+        `identify` starts a search for a backend, and must lead to a call of `decide` or `found`.
+        """
         self._identify = identify
         self._table_now = table_now
         self._by_name: dict[BackendName, UnknownBackend] = {}
         self.first_seen = FirstSeen()
 
     def find(self, name: BackendName, made_at: float) -> UnknownBackend | None:
-        """Return the unknown backend of a pin that was made at `made_at`; None if it is gone."""
+        """Return the placeholder for the backend of a pin that was made at `made_at`.
+
+        This starts a search for the backend if one is due. Returns None if the backend is gone.
+        """
         made_at = self.first_seen.made_at(made_at, self._table_now())
         unknown = self._by_name.get(name)
+        # Search for the first time, or again if the last search has ended without a result that
+        # covers this pin.
         if unknown is None or (
             unknown.decided.is_set()
             and made_at > unknown.gone_before
@@ -113,14 +124,18 @@ class UnknownBackends:
         return self._by_name[name].gone_before
 
     def found(self, names: Iterable[BackendName]) -> None:
-        """Forget these backends, which the pool has now."""
+        """Forget these backends, which the pool has now, and wake the clients waiting for them."""
         for name in names:
             unknown = self._by_name.pop(name, None)
             if unknown is not None:
                 unknown.decided.set()
 
     def decide(self, name: BackendName, *, gone_before: float | None) -> None:
-        """Declare the backend gone for pins made up to `gone_before`; None: try again later."""
+        """End the search for a backend, and wake the clients that wait for it.
+
+        The backend counts as gone for pins that were made up to `gone_before`. None means that the
+        search had no result, and may be repeated after `AGAIN_S`.
+        """
         unknown = self._by_name.get(name)
         if unknown is not None:
             if gone_before is None:

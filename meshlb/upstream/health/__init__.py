@@ -1,1 +1,1 @@
-"""Whether backends can serve: probes, and the time for a restart."""
+"""Health checks of backends, panic mode, and the wait for a backend that restarts."""

@@ -1,14 +1,17 @@
 """Finds out when the closed UDP port of a backend opens again, on behalf of all flows that wait.
 
-This is the UDP version of `Outage.try_again`; in UDP only failure is reported. Each try is an empty
-datagram, as in a health check, so that no client's datagram is lost or arrives twice.
+This is the UDP version of `Outage.try_again`. UDP reports only failure, by a refusal (ICMP "port
+unreachable"), so a port counts as open when the refusals stop. Each probe is an empty datagram, as
+in a health check, so that no client's datagram is lost or arrives twice.
 
-Tries begin when a client's datagram is refused, and end when the port is open or the backend is
-down. A backend that passes a check by TCP stays up, so only its UDP flows go elsewhere. Those that
-are pinned move only after a new refusal, and never away from a port that has opened meanwhile.
+Probing begins when a client's datagram is refused, and ends when the port is open or the backend is
+down. A backend that passes a TCP health check stays up, so only its UDP flows go elsewhere. Flows
+that are pinned to it move only after a new refusal, and never away from a port that has opened in
+the meantime.
 
-Other closed ports of the machine may take all its refusals for `DOUBT_S_MAX`. The flows of a
-backend that has never answered then move, as nobody would repeat their datagrams; others stay.
+A machine rate-limits its refusals, so its other closed ports may use them all up. If that lasts for
+`DOUBT_S_MAX`, the flows of a backend that has never replied move elsewhere, as nobody would resend
+their datagrams. The flows of other backends stay.
 """
 
 import contextlib
@@ -26,38 +29,40 @@ from meshlb.upstream.health.outage import RESTART_S_MAX, TRY_EVERY_S
 from meshlb.upstream.health.udp_port import UdpPort
 
 SILENT_TRIES: Final = 3
-"""A port at another machine is open if this many tries could have been refused, but were not."""
+"""How many probes must meet silence, when a refusal was possible, before a remote port is open."""
 
 ONE_WAY_SILENT_TRIES: Final = 13
-"""A port that has never answered needs more tries, as a backlog is at stake. They last until the
-machine's next refusal, in case one is lost or late."""
+"""Replaces `SILENT_TRIES` for a port that has never replied, as a backlog of datagrams is at stake.
+
+This many probes last until the machine may send its next refusal, in case one is lost or late.
+"""
 
 IDLE_TRY_EVERY_S: Final = 2.0
-"""The time between tries of a port that stays closed, while no flow waits for it."""
+"""The time between probes of a port that stays closed, while no flow waits for it."""
 
 
 async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], None]) -> bool:
     """Return True once the port is open, or False once there is no point in waiting for that.
 
     Args:
-        waiting: the flows that wait for the port; it changes meanwhile.
+        waiting: the flows that wait for the port; the caller keeps this collection up to date.
         divert: sends those flows elsewhere; called at each refusal after `RESTART_S_MAX`.
     """
     port = backend.udp_port
-    until = own_time.current_time() + RESTART_S_MAX
+    restart_deadline = own_time.current_time() + RESTART_S_MAX
     try:
         with await connect_udp(backend.address) as sock:
             while True:
                 await _pause(backend, waiting)
                 if not await _is_refused(backend, sock):
                     return backend.accepts_pinned
-                if own_time.current_time() >= until:
+                if own_time.current_time() >= restart_deadline:
                     port.stays_closed = True
                     divert()
     except UpstreamError:
         await trio.sleep(TRY_EVERY_S)
-        return True  # This node has no socket for a try, so the flows have to find out.
-    except OSError:
+        return True  # This node has no socket for a probe, so the flows have to find out.
+    except OSError:  # This is an error other than a refusal, such as a firewall's rejection.
         port.note_unreachable()
         return False
     finally:
@@ -65,29 +70,34 @@ async def opens_again(backend: Backend, waiting: Sized, divert: Callable[[], Non
 
 
 async def _pause(backend: Backend, waiting: Sized) -> None:
-    """Wait for the next try. Earlier tries would use up the refusals that other ports need."""
+    """Wait until the next probe is due, or the backend is down.
+
+    Probing more often would use up the rate-limited refusals that the machine's other ports need.
+    """
     port = backend.udp_port
     began_at = trio.current_time()
     while backend.accepts_pinned:
         await trio.sleep(TRY_EVERY_S)
         if port.stays_closed and not waiting:
+            # No flow waits, so give way to the machine's ports that may be restarting.
             due_at = max(began_at, port.machine_tried_at) + IDLE_TRY_EVERY_S
         elif port.stays_closed or port.is_one_way:
             due_at = began_at + port.refusal_gap_s
         else:
-            return  # Clients are waiting for replies, and the port may answer a try.
+            return  # Clients are waiting for replies, and the port may reply to a probe.
         if trio.current_time() >= due_at:
             return
 
 
 async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
-    """Try until the port refuses (True), or until it is open or the backend is down (False)."""
+    """Probe until the port refuses (True), or until it is open or the backend is down (False)."""
     port = backend.udp_port
-    needed = 1
-    if port.refusal_gap_s:
-        needed = ONE_WAY_SILENT_TRIES if port.is_one_way else SILENT_TRIES
-    silent = 0
-    while silent < needed and backend.accepts_pinned:
+    silences_needed = 1
+    if port.refusal_gap_s:  # The machine rate-limits refusals, so one silence proves little.
+        silences_needed = ONE_WAY_SILENT_TRIES if port.is_one_way else SILENT_TRIES
+
+    silences = 0
+    while silences < silences_needed and backend.accepts_pinned:
         sent_at = trio.current_time()
         if not port.stays_closed:
             port.note_try()
@@ -97,13 +107,15 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
             with trio.move_on_after(TRY_EVERY_S):
                 await trio.lowlevel.wait_readable(sock)
             sock.recv(1)
-            break
-        except BlockingIOError:
+            break  # The port has replied, so it is open.
+        except BlockingIOError:  # Neither a reply nor a refusal has come.
             if port.is_in_doubt(sent_at) and not _answers_again(port, sent_at):
-                continue
-            silent += 1
-            is_unproven = silent <= SILENT_TRIES and port.may_withhold_refusal(sent_at)
-            if is_unproven and port.is_one_way and not port.stays_closed:
+                continue  # The rate limit may explain the silence, so it does not count.
+            silences += 1
+            # A port that has never replied counts as closed if other ports still use up the
+            # machine's refusals: nobody would resend the datagrams that are lost there.
+            may_be_rate_limited = silences <= SILENT_TRIES and port.may_withhold_refusal(sent_at)
+            if may_be_rate_limited and port.is_one_way and not port.stays_closed:
                 return True
         except ConnectionRefusedError:
             port.note_refusal(sock.getpeername()[0])
@@ -112,9 +124,11 @@ async def _is_refused(backend: Backend, sock: socket.socket) -> bool:
 
 
 def _answers_again(port: UdpPort, sent_at: float) -> bool:
-    """Return whether a flow's reply outweighs the doubt that only other ports cast on a try.
+    """Return whether a probe's silence counts, although the machine may be rate-limiting refusals.
 
-    A reply alone does not end the wait, as it may have been sent before the port closed.
+    It counts if a flow has had a reply since the port's last refusal, and only the refusals of
+    other ports are recent. A reply alone does not end the wait, as it may have been sent before the
+    port closed.
     """
     has_replied = port.answered_at > port.refused_at + TRY_EVERY_S
     return has_replied and sent_at >= port.refused_at + port.refusal_gap_s

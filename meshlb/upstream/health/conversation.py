@@ -16,7 +16,7 @@ from meshlb.upstream.health.http1_probe import receive
 
 
 class Conversation:
-    """The steps of one probe."""
+    """Runs the send and expect steps of one probe, and remembers how far they have got."""
 
     def __init__(
         self,
@@ -24,44 +24,56 @@ class Conversation:
         detector: mysql.Detector,
         on_waiting: Callable[[], None] | None,
     ) -> None:
+        """Prepare the steps in `settings`.
+
+        Args:
+            detector: decides how long a probe without steps waits for MySQL's greeting.
+            on_waiting: called when that wait begins.
+        """
         self._settings = settings
         self._detector = detector
         self._on_waiting = on_waiting
         self.has_passed = False
-        """Whether all steps have succeeded, so that a later time-out is not a fault."""
+        """Whether all steps have succeeded, so that a later time-out does not fail the probe."""
         self.is_mysql = False
         """Whether the probe has read the greeting of MySQL."""
         self._number = 0
         self._awaited = ""
+        """A description of what the current step still expects; empty if that is nothing."""
         self._received = b""
 
     @property
     def fault(self) -> str:
-        """What the probe still waits for, and what came instead; empty if it waits for nothing."""
+        """The error message for the step that is still waiting; empty if no step is waiting."""
         if not self._awaited:
             return ""
         return f"step {self._number}: {difference(self._awaited, self._received, self._settings)}"
 
     async def hold(self, sock: socket.socket) -> None:
-        """Return once all steps have succeeded; else raise `UpstreamError` or `OSError`."""
+        """Run all steps on `sock`; raise `UpstreamError` or `OSError` if one fails."""
         for step in self._settings.steps:
             self._number += 1
-            if sent := (step.send or "").encode() + bytes.fromhex(step.send_hex or ""):
-                self._received = b""
-                await send_all(sock, sent)
+            payload = (step.send or "").encode() + bytes.fromhex(step.send_hex or "")
+            if payload:
+                self._received = b""  # Earlier bytes cannot be the reply to these.
+                await send_all(sock, payload)
+
             self._awaited = self._missing(step)
             while self._awaited:
                 await trio.lowlevel.checkpoint()
-                room = EXAMINED_BYTES_MAX - len(self._received)
-                if not room or not (piece := await receive(sock, may_end=True)):
+                free_bytes = EXAMINED_BYTES_MAX - len(self._received)
+                if not free_bytes or not (chunk := await receive(sock, may_end=True)):
                     raise UpstreamError(502, self.fault)
-                self._received += piece[:room]
+                self._received += chunk[:free_bytes]
                 self.is_mysql |= self._number == 1 and bool(mysql.is_greeting(self._received))
                 self._awaited = self._missing(step)
         self.has_passed = True
 
     async def look_for_mysql(self, sock: socket.socket, port: int) -> None:
-        """Set `is_mysql` for a probe without steps; nothing is sent, and nothing is a fault."""
+        """Wait for MySQL's greeting in a probe without steps, and set `is_mysql` if it comes.
+
+        Nothing is sent, and no result fails the probe.
+        """
         if not (wait_s := self._detector.next_wait_s(port, self._settings.interval_s)):
             return
         if self._on_waiting is not None:
@@ -73,21 +85,26 @@ class Conversation:
         self._detector.has_greeted |= self.is_mysql
 
     async def complete_mysql_handshake(self, sock: socket.socket) -> None:
-        """Finish MySQL's handshake, so that it counts no connection error; ignore the result."""
+        """Finish MySQL's handshake, and ignore the result.
+
+        MySQL blocks a host whose connections keep ending in the middle of the handshake.
+        """
         packet = self._received
-        is_answered = True
+        expects_more = True
         with suppress(UpstreamError, OSError):
-            while is_answered and len(packet) < EXAMINED_BYTES_MAX:
+            while expects_more and len(packet) < EXAMINED_BYTES_MAX:
                 await trio.lowlevel.checkpoint()
                 if mysql.is_whole(packet):
-                    reply, is_answered = mysql.reply_to(packet)
+                    reply, expects_more = mysql.reply_to(packet)
                     await send_all(sock, reply)
                     packet = b""
                 else:
-                    packet += (piece := await receive(sock, may_end=True))
-                    is_answered = bool(piece)
+                    chunk = await receive(sock, may_end=True)
+                    packet += chunk
+                    expects_more = bool(chunk)
 
     def _missing(self, step: ProbeStepSettings) -> str:
+        """Describe what `step` expects but has not received yet; empty if it has everything."""
         if bytes.fromhex(step.expect_hex or "") not in self._received:
             return f"the bytes {step.expect_hex}"
         return missing(self._received, step.expect, step.expect_regex)

@@ -14,13 +14,13 @@ EXAMINED_BYTES_MAX: Final = 65_536
 """How much of a response a probe examines; thousands of probes may run at a time."""
 
 SHOWN_BYTES_MAX: Final = 80
-"""How much of a text a reason quotes, so that it fits a line."""
+"""How many bytes of a text an error message quotes, so that the message fits on one line."""
 
 
 def quoted(content: bytes) -> str:
     """Return the beginning of `content` in quotes, with escapes for all but printable ASCII."""
-    shown = json.dumps(content[:SHOWN_BYTES_MAX].decode("latin-1")).replace("\\u00", "\\x")
-    return shown + "..." * (len(content) > SHOWN_BYTES_MAX)
+    escaped = json.dumps(content[:SHOWN_BYTES_MAX].decode("latin-1")).replace("\\u00", "\\x")
+    return escaped + ("..." if len(content) > SHOWN_BYTES_MAX else "")
 
 
 def missing(received: bytes, text: str | None, pattern: str | None) -> str:
@@ -33,10 +33,20 @@ def missing(received: bytes, text: str | None, pattern: str | None) -> str:
 
 
 def difference(expected: str, received: bytes, settings: HealthSettings) -> str:
-    """Return the reason for a failure, without the words that were sent: servers echo passwords."""
+    """Return the message "expected …, but got …" for a probe that has failed.
+
+    Words that the probe has sent are masked in `received`, because servers may echo passwords.
+    """
     texts = [settings.body, *(value for _, value in settings.headers or ())]
-    sent = [each.encode() for each in (*texts, *(s.send for s in settings.steps)) if each]
+    sent = [
+        text.encode()
+        for text in (*texts, *(probe_step.send for probe_step in settings.steps))
+        if text
+    ]
     sent += [bytes.fromhex(step.send_hex) for step in settings.steps if step.send_hex]
+
+    # A word has at least three bytes between separators. The longest go first, as a word may
+    # contain a shorter one.
     words = set(re.findall(rb"[^\s\0\"'=&:,]{3,}", b" ".join(sent)))
     for word in sorted(words, key=len, reverse=True):
         received = received.replace(word, b"***")
@@ -48,18 +58,22 @@ def check_status(status: int, settings: HealthSettings) -> None:
 
     A `drain_status` raises too, with the text `ASKS_FOR_DRAIN`, because it also ends the probe.
     """
-    if settings.drain_status and any(status in it for it in status_ranges(settings.drain_status)):
+    if settings.drain_status and any(
+        status in drain_range for drain_range in status_ranges(settings.drain_status)
+    ):
         raise UpstreamError(502, ASKS_FOR_DRAIN)
-    if not any(status in each for each in status_ranges(settings.status or "200-399")):
+    if not any(
+        status in accepted_range for accepted_range in status_ranges(settings.status or "200-399")
+    ):
         expected = f"expected status {settings.status}, but it " if settings.status else ""
         raise UpstreamError(502, f"{expected}answered {status}")
 
 
 def is_enough(body: bytes, settings: HealthSettings) -> bool:
-    """Return whether the rest of a body cannot change the result."""
-    needs_end = settings.reject or settings.reject_regex or settings.expect_regex
+    """Return whether `body` suffices for the check, so that the rest need not be read."""
+    needs_whole_body = settings.reject or settings.reject_regex or settings.expect_regex
     return len(body) >= EXAMINED_BYTES_MAX or not (
-        needs_end or missing(body, settings.expect, None)
+        needs_whole_body or missing(body, settings.expect, None)
     )
 
 
@@ -76,12 +90,19 @@ def check_body(body: bytes, settings: HealthSettings) -> None:
 
 
 def check_for_standbys(settings: HealthSettings) -> HealthSettings:
-    """Return the check that a healthy standby passes."""
-    expected = {"expect": settings.standby_expect, "expect_regex": None}
-    if settings.path is None:
-        *first, last = settings.steps
-        last = last.model_copy(update=expected | {"expect_hex": None})
-        return settings.model_copy(update={"steps": (*first, last)})
-    page = {"path": settings.standby_path} if settings.standby_path else {"status": "200-599"}
-    unused = dict.fromkeys(("reject", "reject_regex", "drain_status"))
-    return settings.model_copy(update={**expected, **page, **unused})
+    """Return a variant of the health check that a healthy standby, such as a replica, passes.
+
+    It uses the options `standby_expect` and `standby_path` in place of the usual expectations.
+    """
+    expect_options = {"expect": settings.standby_expect, "expect_regex": None}
+    if settings.path is None:  # The check has steps, and only the last one changes.
+        *earlier_steps, last_step = settings.steps
+        last_step = last_step.model_copy(update=expect_options | {"expect_hex": None})
+        return settings.model_copy(update={"steps": (*earlier_steps, last_step)})
+
+    # At the usual path a standby may respond with an error status, so only the body decides there.
+    page_options = (
+        {"path": settings.standby_path} if settings.standby_path else {"status": "200-599"}
+    )
+    cleared_options = dict.fromkeys(("reject", "reject_regex", "drain_status"))
+    return settings.model_copy(update={**expect_options, **page_options, **cleared_options})

@@ -1,4 +1,4 @@
-"""Tests whether a backend works by one HTTP/1.1 request, and reads the response as usual."""
+"""Runs a health check as one HTTP/1.1 request, with the parser that proxied responses use."""
 
 import socket
 
@@ -30,17 +30,20 @@ async def probe_page(sock: socket.socket, settings: HealthSettings, host: str) -
     lines = "".join(f"{name}: {value}\r\n" for name, value in fields)
     request = f"{settings.method} {settings.path} HTTP/1.1\r\n{lines}\r\n{settings.body or ''}"
     await send_all(sock, request.encode())
+
     parser = ResponseParser()
     received = b""
+    # Skip interim (1xx) responses, up to the limit.
     for _ in range(1 + INTERIM_RESPONSES_MAX):
         scanned = 0
-        while (end := find_response_end(received, scanned=scanned)) < 0:
+        while (head_end := find_response_end(received, scanned=scanned)) < 0:
             scanned = len(received)
             received += await receive(sock)
-        response = parser.parse(received[:end], method=settings.method.encode())
-        received = received[end:]
+        response = parser.parse(received[:head_end], method=settings.method.encode())
+        received = received[head_end:]
         if response.status >= 200 or response.status == SWITCHING_PROTOCOLS:
             break
+
     check_status(response.status, settings)
     try:
         check_body(await _read_body(sock, response.body, received, settings), settings)
@@ -49,7 +52,7 @@ async def probe_page(sock: socket.socket, settings: HealthSettings, host: str) -
 
 
 def request_fields(settings: HealthSettings) -> list[tuple[str, str]]:
-    """Return the header fields of a probe that all versions of HTTP have."""
+    """Return the header fields that a probe sends with any version of HTTP."""
     fields = list(settings.headers or ())
     if not any(name.lower() == "user-agent" for name, _ in fields):
         fields.append(("User-Agent", "meshlb"))
@@ -61,14 +64,14 @@ def request_fields(settings: HealthSettings) -> list[tuple[str, str]]:
 async def _read_body(
     sock: socket.socket, framing: Body, piece: bytes, settings: HealthSettings
 ) -> bytes:
-    """Return as much of the body, which begins with `piece`, as the check needs."""
-    chunks = ChunkedReader(decode=True, is_response=True)
+    """Read as much of the body as the check needs; `piece` is what came with the head."""
+    chunked_reader = ChunkedReader(decode=True, is_response=True)
     body = b""
     while True:
         if framing.kind is BodyKind.CHUNKED:
-            _, has_ended = chunks.feed(piece)
-            body += chunks.payload()
-        elif framing.kind is BodyKind.CLOSE:
+            _, has_ended = chunked_reader.feed(piece)
+            body += chunked_reader.payload()
+        elif framing.kind is BodyKind.CLOSE:  # The body ends when the backend closes.
             body = body + piece
             has_ended = False
         else:
@@ -82,7 +85,10 @@ async def _read_body(
 
 
 async def receive(sock: socket.socket, *, may_end: bool = False) -> bytes:
-    """Return the next bytes; if the backend has closed, raise `UpstreamError` unless `may_end`."""
+    """Return the next bytes from the backend.
+
+    If the backend has closed, return no bytes if `may_end` is set; otherwise raise `UpstreamError`.
+    """
     while True:
         try:
             piece = sock.recv(READ_BYTES)

@@ -1,4 +1,4 @@
-"""Runs a health check over its own HTTP/2 connection: for a page, or gRPC's health service."""
+"""Runs a health check on an HTTP/2 connection of its own: a page request, or gRPC's check."""
 
 import socket
 from collections.abc import Callable
@@ -24,12 +24,16 @@ HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
 """gRPC's own health service (https://github.com/grpc/grpc/blob/master/doc/health-checking.md)."""
 
 _NO_MESSAGE: Final = bytes(5)
-"""An empty message, which asks about the server as a whole: not compressed, of length 0."""
+"""An empty gRPC message, which asks about the server as a whole.
+
+The five bytes are the prefix of every message: the flag "not compressed", and the length 0.
+"""
 
 _SERVING: Final = b"\x00\x00\x00\x00\x02\x08\x01"
-"""The response SERVING: a protobuf message whose first field is 1."""
+"""The response SERVING: the five-byte prefix, and a protobuf message whose first field is 1."""
 
 _STATES: Final = {b"": "UNKNOWN", b"\x08\x02": "NOT_SERVING"}
+"""The names of the other statuses, by their protobuf message without the prefix."""
 
 _WINDOW_BYTES: Final = 16_384
 """How much of the body a backend may send before the probe asks for more."""
@@ -44,12 +48,13 @@ class _Answer(StreamState):
         self.fields: dict[bytes, bytes] = {}
         self.body = b""
         self.new_bytes = 0
+        """How many received bytes have not been returned to the flow-control window yet."""
         self.is_whole = False
         self.fault = ""
 
     def on_headers(self, fields: list[Field]) -> None:
-        """Take the head, an interim head, or the trailers."""
-        if self.status < 200:
+        """Record the final head, an interim head, or the trailers."""
+        if self.status < 200:  # The final head has not come yet, so these are not trailers.
             try:
                 self.status = response_lines(fields)[0]
             except MalformedMessageError as error:
@@ -57,7 +62,7 @@ class _Answer(StreamState):
         self.fields.update(fields)
 
     def on_data(self, content: bytes, size_bytes: int) -> None:
-        """Take a piece of the body."""
+        """Record a piece of the body; `size_bytes` is what it counts for in flow control."""
         self.new_bytes += size_bytes
         if len(self.body) < EXAMINED_BYTES_MAX:
             self.body += content
@@ -67,7 +72,7 @@ class _Answer(StreamState):
         self.is_whole = True
 
     def on_reset(self, code: int, fault: str = "") -> None:
-        """Note that there will be no response."""
+        """Record that the stream was reset: by the backend, or because of the error `fault`."""
         reason = f"the backend has reset the stream with code {code}"
         self.fault = f"invalid response: {fault}" if fault else reason
 
@@ -84,13 +89,13 @@ async def get_page(
     fields = [(name.lower().encode(), value.encode()) for name, value in request_fields(settings)]
     method = settings.method.encode()
     path = (settings.path or "/").encode()
-    answer, session = _begin(
+    response, session = _begin(
         method, path, host, fields, (settings.body or "").encode(), has_tls=has_tls
     )
-    await _exchange(sock, session, answer, until=lambda: answer.status >= 200)
-    check_status(answer.status, settings)
-    await _exchange(sock, session, answer, until=lambda: is_enough(answer.body, settings))
-    check_body(answer.body, settings)
+    await _exchange(sock, session, response, until=lambda: response.status >= 200)
+    check_status(response.status, settings)
+    await _exchange(sock, session, response, until=lambda: is_enough(response.body, settings))
+    check_body(response.body, settings)
 
 
 async def check_health(sock: socket.socket, host: str, *, has_tls: bool) -> None:
@@ -100,16 +105,18 @@ async def check_health(sock: socket.socket, host: str, *, has_tls: bool) -> None
         (b"te", b"trailers"),
         (b"content-type", b"application/grpc"),
     ]
-    answer, session = _begin(b"POST", HEALTH_CHECK, host, fields, _NO_MESSAGE, has_tls=has_tls)
-    await _exchange(sock, session, answer, until=lambda: answer.is_whole)
-    status = answer.fields.get(b"grpc-status", b"")
-    if answer.status != 200 or not status:
-        raise UpstreamError(502, f"answered {answer.status}, which is not a gRPC response")
-    if status != b"0":
-        message = answer.fields.get(b"grpc-message", b"").decode("latin-1")
-        raise UpstreamError(502, f"the health service answered {status.decode()} {message}".strip())
-    if answer.body != _SERVING:
-        state = _STATES.get(answer.body[5:], "an unknown status")
+    response, session = _begin(b"POST", HEALTH_CHECK, host, fields, _NO_MESSAGE, has_tls=has_tls)
+    await _exchange(sock, session, response, until=lambda: response.is_whole)
+    grpc_status = response.fields.get(b"grpc-status", b"")
+    if response.status != 200 or not grpc_status:
+        raise UpstreamError(502, f"answered {response.status}, which is not a gRPC response")
+    if grpc_status != b"0":
+        message = response.fields.get(b"grpc-message", b"").decode("latin-1")
+        raise UpstreamError(
+            502, f"the health service answered {grpc_status.decode()} {message}".strip()
+        )
+    if response.body != _SERVING:
+        state = _STATES.get(response.body[5:], "an unknown status")
         raise UpstreamError(502, f"the health service says {state}")
 
 
@@ -122,7 +129,8 @@ def _begin(
     *,
     has_tls: bool,
 ) -> tuple[_Answer, Http2Session]:
-    answer = _Answer()
+    """Create a client session and queue the request; `_exchange` then sends it."""
+    response = _Answer()
     session = Http2Session(
         None,
         list_bytes_max=RESPONSE_HEAD_BYTES_MAX,
@@ -136,25 +144,26 @@ def _begin(
         (b":authority", host.encode()),
         *fields,
     ]
-    session.send_request(answer, encode(head), ended=not body)
+    session.send_request(response, encode(head), ended=not body)
     if body:
-        session.send_data(answer, body, ended=True)
-    return answer, session
+        session.send_data(response, body, ended=True)
+    return response, session
 
 
 async def _exchange(
-    sock: socket.socket, session: Http2Session, answer: _Answer, *, until: Callable[[], bool]
+    sock: socket.socket, session: Http2Session, response: _Answer, *, until: Callable[[], bool]
 ) -> None:
-    """Exchange data until the response has arrived."""
+    """Send and receive until the response is complete, or `until` returns True."""
     while True:
-        if answer.fault:
-            raise UpstreamError(502, answer.fault)
-        if answer.is_whole or until():
+        if response.fault:
+            raise UpstreamError(502, response.fault)
+        if response.is_whole or until():
             return
-        if answer.new_bytes and len(answer.body) < EXAMINED_BYTES_MAX:
-            session.acknowledge(answer, answer.new_bytes)
-            answer.new_bytes = 0
-        with suppress(BrokenPipeError, ConnectionResetError):  # The response may have come before.
+        if response.new_bytes and len(response.body) < EXAMINED_BYTES_MAX:
+            session.acknowledge(response, response.new_bytes)
+            response.new_bytes = 0
+        # Even if the backend has closed, its response may still be waiting to be read.
+        with suppress(BrokenPipeError, ConnectionResetError):
             await send_all(sock, session.data_to_send())
         piece = await receive(sock)
         try:

@@ -5,8 +5,8 @@ most applications keep them in files or in a database across a restart, and are 
 So a session stays where it is until probes have found its backend down, or until the backend has
 refused connections for `RESTART_S_MAX`. Requests that come after that go elsewhere at once.
 
-One request at a time tries again, on behalf of all that wait. So a crowd of them costs no more
-connections than one, and all continue as soon as one of them has got through. From then on no
+One request at a time retries, on behalf of all that wait. So many waiting requests cost no more
+connection attempts than one, and all continue as soon as an attempt succeeds. From then on no
 waiting request times out, however long this node takes to get to the last one.
 """
 
@@ -42,11 +42,13 @@ class Restartable(Protocol):
 
 
 class Outage:
-    """The time in which a backend refuses connections.
+    """Tracks the time in which a backend refuses connections, and queues the requests that wait.
+
+    Its times are on the clock of `own_time`, which leaves out stalls of this process.
 
     Attributes:
-        since: when it began, by the clock of `own_time`; infinite while the backend accepts
-            connections, as far as this process knows.
+        since: when the outage began; infinite while the backend accepts connections, as far as this
+            process knows.
     """
 
     __slots__ = ("_is_trying", "_latest", "_waiting", "since")
@@ -59,17 +61,17 @@ class Outage:
         self._waiting = trio.lowlevel.ParkingLot()
 
     def note_refusal(self, since: float) -> bool:
-        """Record a try that began at `since` and was refused; return whether an outage begins.
+        """Record a refused attempt that began at `since`; return whether a new outage begins.
 
-        A refusal long after the previous one belongs to another restart: there were no new
-        connections to the backend in between.
+        A refusal long after the previous one is taken for another restart. The backend may have
+        been back in between, unnoticed because no new connection was made to it.
         """
         now = own_time.current_time()
-        begins = self.since == math.inf or now > self._latest + RESTART_S_MAX
-        if begins:
+        is_new_outage = self.since == math.inf or now > self._latest + RESTART_S_MAX
+        if is_new_outage:
             self.since = since
         self._latest = now
-        return begins
+        return is_new_outage
 
     def end(self) -> None:
         """Note that the backend accepts connections, and let all requests go on."""
@@ -85,20 +87,23 @@ class Outage:
         there is no point in waiting for it. An exception of `connect` ends only the wait of this
         request.
         """
-        # Only the retrying request has a time-out, which pauses while this node delays the try.
+        # Wait while another request retries. Only that request has a time-out, which pauses while
+        # this node itself delays the attempt. When it is done, it wakes the next request.
         while self._is_trying and self.since != math.inf and own_time.current_time() < until:
             await self._waiting.park()
         if self.since != math.inf and not self._is_trying:
             with own_time.move_on_at(until):
                 return await self._try_for_all(backend, connect)
-        if self.since == math.inf:
+        if self.since == math.inf:  # The outage is over.
             return await connect()
+        # This request gives up. Wake the next one, whose deadline may have passed too.
         self._waiting.unpark()
         return None
 
     async def _try_for_all(
         self, backend: Restartable, connect: Callable[[], Awaitable[T]]
     ) -> T | None:
+        """Pause, then connect once on behalf of all that wait; None if the backend is given up."""
         self._is_trying = True
         try:
             await trio.sleep(TRY_EVERY_S if backend.may_return else 0)

@@ -1,7 +1,8 @@
 """Decides whether a pool ignores its health checks because too few backends pass them.
 
-The latest probe of each backend decides, and not `fall`. Otherwise the first backends would go down
-just before the last, and lose their sessions.
+This is Envoy's panic mode. It uses the latest probe of each backend, and does not wait for
+`fall` failures in a row. Otherwise the backends that fail first would go down just before the panic
+begins, and lose their sessions.
 """
 
 from typing import Final
@@ -14,8 +15,11 @@ IN_PANIC: Final = "serves although its check fails: "
 """The prefix of `Backend.reason` for a backend kept up by a panic; it survives an upgrade."""
 
 VALID_S_PER_BACKEND: Final = 1e-4
-"""How long a decision is reused for probes that fail again. Each decision looks at all backends,
-so thousands that fail would otherwise occupy the node."""
+"""How long the result of `kept_by_panic` is reused, for each backend in the pool.
+
+It is reused for probes that fail again. Computing it looks at all backends, so thousands of failing
+backends would otherwise keep the node busy.
+"""
 
 
 def has_failed(target: Backend) -> bool:
@@ -24,25 +28,32 @@ def has_failed(target: Backend) -> bool:
 
 
 def kept_by_panic(pool: Pool) -> list[Backend]:
-    """Return the targets of probes that stay up although they fail; none without a panic."""
+    """Return the probe targets that stay up although they fail; empty if there is no panic.
+
+    A probe target is a backend, or one address of a backend's host name.
+    """
     threshold = pool.settings.health.panic_below
     if not threshold:
         return []
-    present = (b for b in pool.backends.values() if b.presence is not DnsPresence.LEAVING)
-    targets = [each for each in probe_targets(present) if each.configured_backend.is_sticky]
-    # One good address is enough: many a name has an IPv6 address on which nothing listens.
-    passing = {each.configured_backend for each in targets if not has_failed(each)}
+
+    present = (
+        backend for backend in pool.backends.values() if backend.presence is not DnsPresence.LEAVING
+    )
+    # A backend that is not sticky only serves an error page, and does not count.
+    targets = [target for target in probe_targets(present) if target.configured_backend.is_sticky]
+    # One good address is enough: many host names have an IPv6 address on which nothing listens.
+    passing = {target.configured_backend for target in targets if not has_failed(target)}
     counted = {
-        each.configured_backend
-        for each in targets
-        if each.configured_backend.admin_state is BackendState.UP
+        target.configured_backend
+        for target in targets
+        if target.configured_backend.admin_state is BackendState.UP
     }
     if len(passing & counted) >= threshold * len(counted):
         return []
-    return [each for each in targets if each.configured_backend not in passing]
+    return [target for target in targets if target.configured_backend not in passing]
 
 
 def panic_reason(pool: Pool) -> str:
-    """Return why a backend that a panic keeps up fails its check; empty without a panic."""
-    reasons = (each.reason for each in kept_by_panic(pool) if each.healthy)
+    """Return the probe error of one backend that a panic keeps up; empty without a panic."""
+    reasons = (target.reason for target in kept_by_panic(pool) if target.healthy)
     return next(reasons, "").removeprefix(IN_PANIC)

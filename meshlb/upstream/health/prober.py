@@ -3,26 +3,29 @@
 `Prober` schedules them, `probe` runs one, and `core.upstream.rise_fall` counts the results.
 
 A probe connects as requests do and reads the response with the same parser, so it finds what a new
-client would find. Its rules:
+client would find. These are the rules:
 
-- The first probe alone decides: a backend that is dead at the start is down at once. An upgrade is
-  not a start: the next process continues with the counts and the timers of this one.
+- The first probe alone decides: a backend that is dead at the start is down at once. A hot upgrade
+  is not a start: the next process continues with the counts and the timers of this one.
 - When a request fails to connect, the next probe is brought forward. Such early probes alone do not
   take down a backend that may just be restarting: see `_Watch.is_too_early`.
 - A backend that has failed too many requests in a row is in cooldown for `health.rest`: it is down,
   and is not probed either. The first probe after that decides alone.
-- A probe that gets the `drain_status` has passed. One probe begins that drain, and one ends it.
-- Few probes begin at a time, and probes leave descriptors to clients. A probe that has to wait for
-  its turn is late, but its time-out begins only then. Once a probe merely waits for its backend,
-  the next one may begin, so a backend that hangs does not delay others.
+- A probe that gets the `drain_status` has passed, but the backend drains. A single probe begins
+  that drain, and a single probe ends it.
+- Only a few probes start at a time, and probes leave file descriptors to clients. A probe that has
+  to queue is late, but its time-out begins only when it starts. Once a probe merely waits for its
+  backend, the next one may start, so a backend that hangs does not delay others.
 - A UDP probe whose silence proves nothing is repeated, and not counted: see `silent_probe`.
-- A time-out measures the backend and not this node: see `net.own_time`.
+- A time-out does not count the time in which this process was stalled: see `net.own_time`.
+- If too few backends of a pool pass, the failing ones are kept up, as in Envoy's panic mode.
+- A backend that is down may get a second check, which finds out whether it is a healthy standby,
+  such as a database replica.
 
-A *target* is a backend, or one address of its host name. `follow` gives each a `_Watch`, and `run`
-starts a task for it. That task, `_keep_probing`, pauses, calls `_probe`, and passes the result to
-`_record`. A result (`reason`, `fault`) is a text that is empty if the probe has passed. In a
-*panic*, as in Envoy, so few targets pass that failing ones are kept up. A *standby* is down only
-because of its role, like a database replica, and has a second check.
+The target of a probe is a backend, or one address of a backend's host name. `follow` gives each
+target a `_Watch`, and `run` starts a task for it. That task, `_keep_probing`, pauses, calls
+`_probe`, and passes the result to `_record`. A result (`reason` or `fault`) is an error message,
+which is empty if the probe has passed.
 """
 
 import math
@@ -66,12 +69,12 @@ from meshlb.upstream.health.udp_port import UdpPort
 from meshlb.upstream.pool import Among, Pool
 
 JITTER_FRACTION: Final = 0.1
-"""The part by which intervals vary, so that the probes of many nodes do not coincide."""
+"""The fraction by which intervals vary, so that the probes of many nodes do not coincide."""
 
 BEGINNING_MAX: Final = 32
-"""How many probes may begin at a time; more would delay the event loop.
+"""How many probes may be starting at a time; more would delay the event loop.
 
-Others wait for their turn, and that wait is not held against any backend.
+Others queue, and that wait does not count towards their time-out.
 """
 
 FEW_MAX: Final = 8
@@ -80,11 +83,13 @@ backends also aligns their probes, so that it wakes only once.
 """
 
 CHANGES_PER_TURN: Final = 50
-"""How many backends start or stop being probed before other tasks get their turn: a reload may
-change thousands."""
+"""How many targets start or stop being probed before the prober yields to other tasks.
+
+A reload may change thousands.
+"""
 
 BEGINNING_S_MAX: Final = 0.1
-"""After this long, a probe counts as merely waiting for its backend, and the next may begin."""
+"""The longest that a probe counts as starting; after that, the next queued probe may start."""
 
 POD_INTERVAL_S: Final = 60.0
 """The interval of connect-only probes of a healthy pod. It is long because Kubernetes probes pods
@@ -92,52 +97,60 @@ too, and a cluster has thousands.
 """
 
 POD_PAUSE_S: Final = 0.2
-"""The average time between probes of any two such pods, at least; with hundreds of pods each is
-probed less often. Nothing waits for their first probe, as Kubernetes says that they are ready."""
+"""The least average time between two such probes, over all pods together.
+
+With hundreds of pods, each is therefore probed less often. Nothing waits for their first probe, as
+Kubernetes says that they are ready.
+"""
 
 RETRY_S_MAX: Final = 1.0
 """The longest pause after a probe that was skipped for lack of descriptors, or proved nothing."""
 
 LATELY_S: Final = 10.0
-"""How long a failed probe keeps a backend suspect: on a lossy link, many probes still pass."""
+"""How long a failed probe counts as recent, even if later ones pass, as on a lossy link."""
 
 PROOF_S_MAX: Final = 3.0
-"""A probe that another node waits for is brought forward if it is due later than this."""
+"""A probe whose result another node waits for is brought forward if it is due later than this."""
 
 LAPSES_MAX: Final = 4
 LAPSES_S: Final = 300.0
-"""A backend with `LAPSES_MAX` lapses in `LAPSES_S` is unstable, as in a crash loop; deployments
-cause fewer. A *lapse* is a run of failed probes too short to take it down. Time-outs are not
-counted, because a lossy network causes them too.
+"""The thresholds for an unstable backend: `LAPSES_MAX` brief failures within `LAPSES_S`.
+
+A brief failure is a run of failed probes that is too short to take the backend down. A crash loop
+causes that many, and deployments cause fewer. Time-outs are not counted, because a lossy network
+causes them too.
 """
 
 log = structlog.get_logger()
 
 
 class HealthSource(Protocol):
-    """Tells a data plane whether its backends are healthy.
+    """Keeps the health of one process's backends up to date.
 
     In the process that probes, this is a `Prober`; workers get the results from that process.
     """
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Keep the backends' health up to date until cancelled."""
 
     async def wait_first_round(self) -> None:
         """Return once the state of every backend is known."""
 
     def report_failure(self, backend: Backend) -> None:
-        """Handle a backend that has failed clients; see `Backend.on_failure`."""
+        """Handle a backend at which clients' requests have failed; see `Backend.on_failure`."""
 
     async def probe_new(self, pools: Iterable[Pool]) -> None:
-        """Find out the state of those backends of `pools` that are not followed yet."""
+        """Find out the state of those backends of `pools` that `follow` has not been given yet."""
 
     def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
-        """Track the backends of `pools`, and drop any others of the pools named in `among`."""
+        """Track the backends of `pools` from now on, and stop tracking others.
+
+        If `among` is given, the backends of pools that it does not name stay tracked.
+        """
 
 
 class ProbeTarget(NamedTuple):
-    """A backend, or one address of its host name, as two processes can both recognise it."""
+    """Identifies a backend, or one address of its host name, across processes."""
 
     pool: str
     backend: str
@@ -151,53 +164,67 @@ class ProbeTarget(NamedTuple):
 
 
 class ProbeState(NamedTuple):
-    """What probes have found out about a target; times are in seconds from now."""
+    """The probing state of one target, which a hot upgrade hands to the next process.
+
+    Times are in seconds relative to now, and the field names are keys of the upgrade's message.
+    """
 
     healthy: bool
     reason: str
     failures: int
+    """How many requests in a row have failed; see `Backend.failures`."""
     against: int
     """The number of consecutive results that contradict `healthy`, towards `rise` or `fall`."""
     due_in_s: float
     rests_for_s: float
+    """The rest of the cooldown after too many failed requests; negative if there is none."""
     failing_for_s: float
     stands_by: bool = False
+    """Whether the target has passed the check for a healthy standby."""
     starts_for_s: float = 0.0
-    """Releases up to 0.4.1 hand over neither `stands_by` nor `starts_for_s`."""
+    """How much longer the backend may take to come up without an alarm.
+
+    Releases up to 0.4.1 hand over neither this field nor `stands_by`.
+    """
     asks_for_drain: bool = False
     lapses: Sequence[tuple[float, str]] = ()
+    """The latest brief failures, each as (time, error message); see `LAPSES_MAX`."""
 
 
 @dataclass(slots=True)
 class _Watch:
-    """The probing of one backend."""
+    """The probing state of one target, which is a backend or one address of its host name."""
 
     pool: Pool
     health: Health
     probe_now: trio.Event = field(default_factory=trio.Event)
+    """An event that is set to bring the next probe forward."""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     due_at: float = -math.inf
-    """When the next probe is due."""
+    """When the next probe is due; -inf while a probe runs, or if one is due at once."""
     cooldown_until: float = -math.inf
     is_hurried: bool = False
     """Whether the current probe was brought forward."""
     failing_since: float = math.inf
-    """When the first probe of the current run of failures ended."""
+    """When the first probe of the current run of failures ended; infinite if there is no run."""
     failed_at: float = -math.inf
+    """When the latest failed probe began."""
     passed_at: float = -math.inf
-    """When the latest failed probe, and the latest passed one, began."""
+    """When the latest passed probe began."""
     detector: mysql.Detector = field(default_factory=mysql.Detector)
     fault: str = ""
-    """Why the latest probe has failed, unless it has timed out."""
+    """The error message of the latest probe; empty if it has passed or has timed out."""
     lapses: tuple[tuple[float, str], ...] = ()
-    """When each of the latest lapses ended, and its fault; see `LAPSES_MAX`."""
+    """The latest brief failures, each as (when it ended, error message); see `LAPSES_MAX`."""
 
     def note_probe(self, backend: Backend, reason: str, began_at: float) -> None:
-        """Record the time of a probe, and the lapse that it ends, if any."""
+        """Record when a probe began, and the brief failure that it ends, if any."""
         if reason:
-            is_prompt = trio.current_time() - began_at < self.pool.settings.health.timeout_s
+            failed_before_timeout = (
+                trio.current_time() - began_at < self.pool.settings.health.timeout_s
+            )
             self.failed_at = began_at
-            self.fault = reason if is_prompt else ""
+            self.fault = reason if failed_before_timeout else ""
             return
         if self.fault and _is_in_service(backend):
             self.lapses = (*self.lapses, (began_at, self.fault))[-LAPSES_MAX:]
@@ -222,33 +249,38 @@ class _Watch:
         elif self.failing_since == math.inf:
             self.failing_since = now
         else:
-            usual_s = settings.interval_s * (settings.fall - 1)
-            return self.is_hurried and now < self.failing_since + min(usual_s, RESTART_S_MAX)
+            regular_fall_s = settings.interval_s * (settings.fall - 1)
+            return self.is_hurried and now < self.failing_since + min(regular_fall_s, RESTART_S_MAX)
         return False
 
 
 class Prober:
-    """Probes the backends that `follow` gives it, with one task for each."""
+    """Probes the backends of the pools that are given to `follow`, with a task for each target."""
 
     def __init__(self, pools: Iterable[Pool]) -> None:
         self._watches: dict[Backend, _Watch] = {}
         self._by_pool: dict[PoolName, set[Backend]] = {}
         self.await_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """Returns once the node's other processes have applied all messages sent so far."""
+        """A function that waits until the node's other processes have applied all messages."""
         self._panics: dict[PoolName, tuple[float, set[Backend]]] = {}
         """The cache of `_kept_by_panic`: for each pool, its expiry and the targets kept up."""
         self._unprobed: set[Backend] = set()
+        """The targets whose first probe is still awaited."""
         self._inherited: dict[ProbeTarget, ProbeState] = {}
+        """The states from the previous process, for targets that have no watch yet."""
         self._all_probed = trio.Event()
-        # The watches whose tasks `run` has yet to start, and to cancel.
+        # The watches whose tasks `run` has yet to start, and those whose tasks it has yet to
+        # cancel.
         self._begun: deque[tuple[Backend, _Watch]] = deque()
         self._ended: deque[_Watch] = deque()
         self._changed = trio.Event()
         self._running = trio.CapacityLimiter(left_to_probes())
+        # Up to `FEW_MAX` further probes start without this semaphore.
         self._beginning = trio.Semaphore(BEGINNING_MAX - FEW_MAX)
         for pool in pools:
             for backend in pool.backends.values():
-                backend.starts_until = -math.inf  # It may have been dead for long.
+                # No grace period for starting: the backend may have been dead for a long time.
+                backend.starts_until = -math.inf
             for backend in probe_targets(pool.backends.values()):
                 self._unprobed.add(backend)
                 health = Health(rise=pool.settings.health.rise, fall=pool.settings.health.fall)
@@ -256,6 +288,7 @@ class Prober:
         self._probed()
 
     def _begin(self, backend: Backend, watch: _Watch) -> None:
+        """Register the watch of `backend`, and have `run` start its task."""
         self._watches[backend] = watch
         self._by_pool.setdefault(watch.pool.name, set()).add(backend)
         self._inherit(backend, watch)
@@ -276,7 +309,7 @@ class Prober:
                 failing_for_s=now - watch.failing_since,
                 stands_by=backend.stands_by,
                 asks_for_drain=backend.asks_for_drain,
-                lapses=[(at - now, fault) for at, fault in watch.lapses],
+                lapses=[(ended_at - now, fault) for ended_at, fault in watch.lapses],
                 starts_for_s=backend.configured_backend.starts_until - time.monotonic(),
             )
             for backend, watch in self._watches.items()
@@ -284,13 +317,14 @@ class Prober:
         }
 
     def continue_from(self, states: Mapping[ProbeTarget, ProbeState]) -> None:
-        """Use the states of the previous process, also for targets that are followed only later."""
+        """Use the states of the previous process, also for targets that are added only later."""
         self._inherited = dict(states)
         for backend, watch in self._watches.items():
             self._inherit(backend, watch)
         self._probed()
 
     def _inherit(self, backend: Backend, watch: _Watch) -> None:
+        """Apply the state that the previous process has handed over for `backend`, if any."""
         state = self._inherited.pop(ProbeTarget.of(backend, watch.pool), None)
         if state is None:
             return
@@ -302,32 +336,40 @@ class Prober:
         backend.failures = state.failures
         backend.stands_by = state.stands_by
         backend.configured_backend.starts_until = time.monotonic() + state.starts_for_s
+
         watch.health = Health(rise=settings.rise, fall=settings.fall, up=state.healthy)
         watch.health.against = state.against
-        is_left = state.healthy and _is_left_to_kubernetes(watch.pool)
-        watch.due_at = now + min(state.due_in_s, math.inf if is_left else settings.interval_s)
-        watch.lapses = tuple((now + in_s, fault) for in_s, fault in state.lapses)
+        # The next probe is due within one interval, except for a healthy pod that is seldom probed.
+        is_seldom_probed = state.healthy and _is_left_to_kubernetes(watch.pool)
+        watch.due_at = now + min(
+            state.due_in_s, math.inf if is_seldom_probed else settings.interval_s
+        )
+        watch.lapses = tuple((now + offset_s, fault) for offset_s, fault in state.lapses)
         watch.cooldown_until = now + state.rests_for_s
         watch.failing_since = now - state.failing_for_s
         self._unprobed.discard(backend)
 
     def stop_waiting(self) -> None:
-        """Let clients be served although some backends are new; call this after `continue_from`.
+        """Let clients be served although some backends are unprobed; call after `continue_from`.
 
-        These get no new sessions before their first probe, unless their pool has no others.
+        Those backends get no new sessions before their first probe, unless their pool has no
+        others.
         """
         self._inherited.clear()
         unprobed: dict[Pool, set[Backend]] = {}
         for backend in self._unprobed:
             unprobed.setdefault(self._watches[backend].pool, set()).add(backend)
-        for pool, new in unprobed.items():
-            if any(each.accepts_new for each in pool.backends.values() if each not in new):
-                for backend in new.intersection(pool.backends.values()):
+        for pool, new_targets in unprobed.items():
+            if any(
+                other.accepts_new for other in pool.backends.values() if other not in new_targets
+            ):
+                for backend in new_targets.intersection(pool.backends.values()):
                     arrive(backend)
 
     def _end(self, backend: Backend) -> None:
-        """Stop probing `backend`; ignore what the current probe finds, whose task ends soon."""
-        self._ended.append(watch := self._watches.pop(backend))
+        """Stop probing `backend`. The result of a probe that is still running will be ignored."""
+        watch = self._watches.pop(backend)
+        self._ended.append(watch)
         self._panics.pop(watch.pool.name, None)
         self._by_pool[watch.pool.name].remove(backend)
         if not self._by_pool[watch.pool.name]:
@@ -340,48 +382,64 @@ class Prober:
             await self._all_probed.wait()
 
     def report_failure(self, backend: Backend) -> None:
-        """Take `backend` out of service after too many failed requests; otherwise probe it now."""
-        for each in probe_targets([backend]):
-            watch = self._watches.get(each)
+        """Probe `backend` soon, or begin its cooldown if too many requests have failed in a row."""
+        for target in probe_targets([backend]):
+            watch = self._watches.get(target)
             if watch is not None:
-                if each.is_exhausting and each.healthy and _can_do_without(each, watch.pool):
-                    self._rest(each, watch)
+                if target.is_exhausting and target.healthy and _can_do_without(target, watch.pool):
+                    self._rest(target, watch)
                 watch.probe_now.set()
 
     def _watches_of(self, backend: Backend) -> list[_Watch]:
-        return [self._watches[each] for each in probe_targets([backend]) if each in self._watches]
+        return [
+            self._watches[target] for target in probe_targets([backend]) if target in self._watches
+        ]
 
     def fails(self, backend: Backend) -> bool:
         """Return whether `backend` has no address or fails probes, even if a panic keeps it up."""
         is_down = not backend.healthy or IN_PANIC in backend.reason
         watches = self._watches_of(backend) if is_down else ()
-        return is_down and all(w.failing_since < math.inf and not w.is_in_cooldown for w in watches)
+        # A backend in cooldown is down for failed requests, and not for failed probes.
+        return is_down and all(
+            watch.failing_since < math.inf and not watch.is_in_cooldown for watch in watches
+        )
 
     def is_in_cooldown(self, backend: Backend) -> bool:
         """Return whether `backend` is down for failed requests, which probes do not show."""
         return not backend.healthy and any(
-            each.is_in_cooldown for each in self._watches_of(backend)
+            watch.is_in_cooldown for watch in self._watches_of(backend)
         )
 
     def unstable(self) -> Iterator[tuple[ProbeTarget, str]]:
-        """Yield the targets with too many recent lapses, each with its latest fault."""
+        """Yield the targets with too many brief failures lately, each with its latest error."""
         since = trio.current_time() - LAPSES_S
         for backend, watch in self._watches.items():
-            lapses = watch.lapses
-            if len(lapses) >= LAPSES_MAX and lapses[0][0] > since and _is_in_service(backend):
-                yield ProbeTarget.of(backend, watch.pool), lapses[-1][1]
+            brief_failures = watch.lapses
+            if (
+                len(brief_failures) >= LAPSES_MAX
+                and brief_failures[0][0] > since
+                and _is_in_service(backend)
+            ):
+                yield ProbeTarget.of(backend, watch.pool), brief_failures[-1][1]
 
     def has_ever_passed(self, backend: Backend) -> bool:
         """Return whether `backend` has passed a probe since this process began to watch it."""
-        return any(each.passed_at > -math.inf for each in self._watches_of(backend))
+        return any(watch.passed_at > -math.inf for watch in self._watches_of(backend))
 
     def has_failed_lately(self, backend: Backend) -> bool:
-        """Return whether each address of `backend` has failed a probe within `LATELY_S`."""
+        """Return whether each address of `backend` failed its last probe, or one in `LATELY_S`."""
         since = trio.current_time() - LATELY_S
-        return all(w.failed_at > min(since, w.passed_at) for w in self._watches_of(backend))
+        return all(
+            watch.failed_at > min(since, watch.passed_at) for watch in self._watches_of(backend)
+        )
 
     def passes(self, backend: Backend, *, since: float, steady: int) -> bool:
-        """Return whether a probe passed after `since`, and none failed in `steady` intervals."""
+        """Return whether `backend` is up, has passed a probe after `since`, and passes steadily.
+
+        It passes steadily if no probe has failed in the last `steady` intervals. One such address
+        of a host name is enough. An address without a probe since `since` may get its next one
+        early.
+        """
         for watch in self._watches_of(backend):
             settings = watch.pool.settings.health
             if max(watch.passed_at, watch.failed_at) < since:
@@ -395,6 +453,7 @@ class Prober:
         return False
 
     def _rest(self, backend: Backend, watch: _Watch) -> None:
+        """Take `backend` out of service for `health.rest`, as too many requests have failed."""
         rest_s = watch.pool.settings.health.rest_s
         watch.cooldown_until = trio.current_time() + rest_s
         reason = (
@@ -403,8 +462,8 @@ class Prober:
         _set_health(backend, watch.pool, healthy=False, reason=reason)
 
     async def probe_new(self, pools: Iterable[Pool]) -> None:
-        """Probe once, at the same time, the backends that are not followed yet."""
-        new = [
+        """Probe once, in parallel, the backends with neither a watch nor an inherited state."""
+        new_targets = [
             (backend, pool)
             for pool in pools
             if not _is_left_to_kubernetes(pool)
@@ -412,33 +471,35 @@ class Prober:
             if backend not in self._watches and ProbeTarget.of(backend, pool) not in self._inherited
         ]
         async with trio.open_nursery() as nursery:
-            for number, (backend, pool) in enumerate(new, start=1):
+            for number, (backend, pool) in enumerate(new_targets, start=1):
                 nursery.start_soon(run_once, "health checks", self._probe_once, backend, pool)
                 if number % CHANGES_PER_TURN == 0:
                     await trio.lowlevel.checkpoint()
 
     async def probe_now(self, backend: Backend, pool: Pool) -> str:
-        """Probe `backend` once more, without changing its state; return its fault, if any.
+        """Probe `backend` once more, without changing its state; return the error, if any.
 
-        Of a host name, every address that gets clients has to pass. `ASKS_FOR_DRAIN` is returned if
-        there is no other fault: a release that takes no sessions must not pass a rollout.
+        If it has a host name, every address that gets clients has to pass. `ASKS_FOR_DRAIN` is
+        returned if there is no other error, because a release that takes no sessions must not pass
+        a rollout.
         """
         targets = list(probe_targets([backend]))
         faults = list[str]()
 
-        async def look(target: Backend) -> None:
+        async def probe_target(target: Backend) -> None:
             fault = await self._probe(target, pool)
             faults.append("the node is out of file descriptors" if fault is None else fault)
 
         async with trio.open_nursery() as nursery:
             for target in [each for each in targets if each.healthy] or targets:
-                nursery.start_soon(look, target)
-        others = [each for each in faults if each not in ("", ASKS_FOR_DRAIN)]
-        return max(others or faults, default="its host name has no address")
+                nursery.start_soon(probe_target, target)
+        real_faults = [each for each in faults if each not in ("", ASKS_FOR_DRAIN)]
+        # `max` prefers any message to the empty string of a probe that has passed.
+        return max(real_faults or faults, default="its host name has no address")
 
     async def _probe_once(self, backend: Backend, pool: Pool) -> None:
         reason = await self._probe(backend, pool)
-        if reason is None:
+        if reason is None:  # This node is out of file descriptors.
             backend.reason = NOT_PROBED
         else:
             backend.reason = _note_drain(backend, pool, reason)
@@ -449,36 +510,38 @@ class Prober:
         wanted = {
             backend: pool for pool in pools for backend in probe_targets(pool.backends.values())
         }
-        names = self._by_pool if among is None else among
+        pool_names = self._by_pool if among is None else among
         delay_s = 0.0
-        before = (backend for name in names for backend in self._by_pool.get(name, ()))
-        for backend in [b for b in before if b not in wanted]:
+        watched = (backend for name in pool_names for backend in self._by_pool.get(name, ()))
+        for backend in [target for target in watched if target not in wanted]:
             self._end(backend)
             self._unprobed.discard(backend)
+
         for backend, pool in wanted.items():
-            known = self._watches.get(backend)
-            if known is not None and _probes_alike(known.pool, pool):
-                known.pool = pool
+            old_watch = self._watches.get(backend)
+            if old_watch is not None and _probes_alike(old_watch.pool, pool):
+                old_watch.pool = pool
                 continue
-            if known is not None:
+            if old_watch is not None:  # The probe settings have changed, so replace the watch.
                 self._end(backend)
-            if known is None and backend.reason == NOT_PROBED:
+            if old_watch is None and backend.reason == NOT_PROBED:
                 self._unprobed.add(backend)
-                if self._all_probed.is_set():
+                if self._all_probed.is_set():  # A trio event cannot be cleared.
                     self._all_probed = trio.Event()
-            is_known = backend not in self._unprobed and backend.reason != NOT_PROBED
-            up = backend.healthy if is_known else None
+
+            is_health_known = backend not in self._unprobed and backend.reason != NOT_PROBED
+            up = backend.healthy if is_health_known else None  # With None, the first probe decides.
             settings = pool.settings.health
             health = Health(rise=settings.rise, fall=settings.fall, up=up)
             watch = _Watch(pool, health)
-            if up and _is_left_to_kubernetes(pool):
+            if up and _is_left_to_kubernetes(pool):  # Stagger the first probes of pods.
                 watch.due_at = trio.current_time() + delay_s
                 delay_s += POD_PAUSE_S
             self._begin(backend, watch)
         self._probed()
 
     async def run(self) -> None:
-        """Probe until cancelled."""
+        """Start and cancel the targets' probing tasks, in batches, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 for _ in range(min(CHANGES_PER_TURN, len(self._ended))):
@@ -487,44 +550,54 @@ class Prober:
                     nursery.start_soon(
                         keep_running, "health checks", self._watch, *self._begun.popleft()
                     )
+                # While work is left, the event stays set, so the wait below only yields to other
+                # tasks.
                 if not self._ended and not self._begun:
                     self._changed = trio.Event()
                 await self._changed.wait()
 
     async def _watch(self, backend: Backend, watch: _Watch) -> None:
-        """Probe until `_end`. After an internal error, `backend` keeps its state."""
+        """Probe `backend` until `_end`. After an internal error, it keeps its state."""
         if watch.scope.cancel_called:
-            return
+            return  # The watch was stopped while this task was waiting to run.
         try:
-            is_own_port = _health_of(backend, watch.pool).port in (None, backend.address.port)
-            silent = SilentProbe(backend.udp_port if is_own_port else UdpPort(), backend.udp_port)
-            silent.continue_after(backend.reason)
-            with trio.CancelScope() as watch.scope, closing(silent):
-                await self._keep_probing(backend, watch, silent)
+            check_port = _health_of(backend, watch.pool).port
+            probes_traffic_port = check_port in (None, backend.address.port)
+            udp_probe = SilentProbe(
+                backend.udp_port if probes_traffic_port else UdpPort(), backend.udp_port
+            )
+            udp_probe.continue_after(backend.reason)
+            with trio.CancelScope() as watch.scope, closing(udp_probe):
+                await self._keep_probing(backend, watch, udp_probe)
         except Exception:
             self._unprobed.discard(backend)  # The node's start must not wait for it.
             self._probed()
             raise
 
-    async def _keep_probing(self, backend: Backend, watch: _Watch, silent: SilentProbe) -> None:
+    async def _keep_probing(self, backend: Backend, watch: _Watch, udp_probe: SilentProbe) -> None:
         while True:
             if watch.due_at > -math.inf:
                 watch.is_hurried = await _pause(watch)
             if watch.is_in_cooldown:
                 await _wait_out_cooldown(watch)
+                # Forget the earlier results, so that the next probe decides alone.
                 settings = watch.pool.settings.health
                 watch.health = Health(rise=settings.rise, fall=settings.fall)
+
             watch.probe_now = trio.Event()
             watch.due_at = -math.inf
             began_at = trio.current_time()
-            reason = await self._probe(backend, watch.pool, silent=silent)
-            if reason is None or silent.is_inconclusive:
+            reason = await self._probe(backend, watch.pool, silent=udp_probe)
+            if reason is None or udp_probe.is_inconclusive:
+                # There is no result, so try again soon.
                 await trio.sleep(min(watch.pool.settings.health.interval_s, RETRY_S_MAX))
                 continue
             if self._watches.get(backend) is not watch:
-                return
+                return  # The watch was stopped or replaced during the probe.
+
             reason = _note_drain(backend, watch.pool, reason)
             watch.note_probe(backend, reason, began_at)
+            # A cooldown may have begun during the probe.
             if not (watch.is_in_cooldown or watch.is_too_early(good=not reason)):
                 if self._cuts_off(backend, watch, reason):
                     await self._record_after_cut_off(backend, watch, reason)
@@ -532,14 +605,17 @@ class Prober:
                     self._record(backend, watch, reason)
             interval_s = self._interval_s(watch.pool, is_well=backend.healthy and not reason)
             watch.due_at = trio.current_time() + interval_s
+
             if backend.healthy or not watch.pool.settings.health.has_standbys:
                 backend.stands_by = False
-            elif reason:  # This comes last, so that it does not delay a failover.
+            elif reason:  # The standby check comes last, so that it does not delay a failover.
                 await self._probe_standby(backend, watch.pool)
             if backend.stands_by or (backend.healthy and not reason):
+                # The backend has come up, so its grace period for starting is over.
                 backend.configured_backend.starts_until = -math.inf
 
     async def _probe_standby(self, backend: Backend, pool: Pool) -> None:
+        """Find out whether a backend that is down is a healthy standby, such as a replica."""
         if (fault := await self._probe(backend, pool, as_standby=True)) is not None:
             backend.stands_by = not fault
 
@@ -548,10 +624,12 @@ class Prober:
         interval_s = pool.settings.health.interval_s
         if is_well and _is_left_to_kubernetes(pool):
             interval_s = max(interval_s, POD_INTERVAL_S, len(self._watches) * POD_PAUSE_S)
-        elif len(self._watches) <= FEW_MAX:  # Move towards a tick; see `core.clock.ticks`.
-            late_s = math.remainder(trio.current_time(), interval_s)
-            most_s = interval_s * JITTER_FRACTION
-            return interval_s - max(-most_s, min(late_s, most_s))
+        elif len(self._watches) <= FEW_MAX:
+            # Use the jitter to drift towards a multiple of the interval, so that all probes of
+            # this process wake it together; see `core.clock.ticks`.
+            phase_s = math.remainder(trio.current_time(), interval_s)
+            shift_s_max = interval_s * JITTER_FRACTION
+            return interval_s - max(-shift_s_max, min(phase_s, shift_s_max))
         return interval_s * (1 + JITTER_FRACTION * random.uniform(-1, 1))
 
     async def _probe(
@@ -562,29 +640,37 @@ class Prober:
         as_standby: bool = False,
         silent: SilentProbe | None = None,
     ) -> str | None:
-        """Call `probe` once it is this probe's turn."""
+        """Run one probe as soon as the concurrency limits allow it; return the result of `probe`.
+
+        With `as_standby`, run the check that a healthy standby passes, in place of the usual one.
+        """
         health = _health_of(backend, pool)
         if as_standby:
             health = check_for_standbys(health)
-        running = self._running
+        limiter = self._running
         watch = self._watches.get(backend)
+        # Only a pool behind a TCP or UDP listener keeps a MySQL detector from probe to probe.
         detector = watch.detector if watch and pool.takes_connections else None
-        if running.total_tokens != (allowed := left_to_probes()):
-            running.total_tokens = allowed
-        if running.borrowed_tokens < min(FEW_MAX, allowed):
-            running.acquire_nowait()
+
+        # The limit follows the number of file descriptors that clients leave free.
+        probes_max = left_to_probes()
+        if limiter.total_tokens != probes_max:
+            limiter.total_tokens = probes_max
+        if limiter.borrowed_tokens < min(FEW_MAX, probes_max):  # Few probes run, so skip the queue.
+            limiter.acquire_nowait()
             try:
                 return await _probe_backend(backend, pool, health, detector, silent, None)
             finally:
-                running.release()
-        async with running:
+                limiter.release()
+
+        async with limiter:
             await self._beginning.acquire()
-            is_beginning = True
+            holds_start_slot = True
 
             def let_next_begin() -> None:
-                nonlocal is_beginning
-                if is_beginning:
-                    is_beginning = False
+                nonlocal holds_start_slot
+                if holds_start_slot:
+                    holds_start_slot = False
                     self._beginning.release()
 
             try:
@@ -593,7 +679,7 @@ class Prober:
                 let_next_begin()
 
     def _cuts_off(self, target: Backend, watch: _Watch, reason: str) -> bool:
-        """Return whether this result takes `target` down, and closes its connections."""
+        """Return whether this result takes `target` down in a pool with `close_when_down`."""
         settings = watch.pool.settings
         return (
             bool(reason and settings.close_when_down)
@@ -603,11 +689,14 @@ class Prober:
         )
 
     async def _record_after_cut_off(self, target: Backend, watch: _Watch, reason: str) -> None:
-        """Mark `target` down only when no process of the node sends to it any more."""
+        """Close the connections to `target` in all processes, and only then mark it down.
+
+        So by the time it is reported down, no process of the node sends to it any more.
+        """
         serving = [
-            each
-            for each in target.configured_backend.endpoints
-            if each.healthy and not each.is_falling
+            endpoint
+            for endpoint in target.configured_backend.endpoints
+            if endpoint.healthy and not endpoint.is_falling
         ]
         # If its last serving address fails, the whole backend is cut off.
         falling = target.configured_backend if serving == [target] else target
@@ -620,13 +709,17 @@ class Prober:
             falling.set_falling(False)
 
     def _record(self, backend: Backend, watch: _Watch, reason: str) -> None:
+        """Count a probe's result towards `rise` or `fall`, and update the backend's health."""
         healthy = watch.health.record(good=not reason)
-        if reason and backend in (kept := self._kept_by_panic(backend, watch.pool, reason)):
+        if reason and backend in (kept_up := self._kept_by_panic(backend, watch.pool, reason)):
             self._keep_up(backend, reason)
-            if not healthy:  # As at a start, where the others went down by their first probe.
-                for other in kept:
+            if not healthy:
+                # Other targets may have gone down before the panic began, as happens at a start,
+                # where the first probe decides alone. Bring those back too.
+                for other in kept_up:
                     if not other.healthy and has_failed(other):
                         self._keep_up(other, other.reason)
+        # Skip the update in the usual case: a backend that is fully in service has passed again.
         elif reason or backend.reason or not (healthy and backend.healthy and backend.accepts_new):
             _set_health(backend, watch.pool, healthy=healthy, reason=reason)
         self._unprobed.discard(backend)
@@ -635,17 +728,19 @@ class Prober:
     def _kept_by_panic(self, backend: Backend, pool: Pool, reason: str) -> set[Backend]:
         """Return the targets that a panic keeps up, now that `backend` has failed for `reason`."""
         now = trio.current_time()
-        valid_until, kept = self._panics.get(pool.name, (now, set()))
+        valid_until, kept_up = self._panics.get(pool.name, (now, set()))
+        # A new failure may begin a panic, so the cache is used only for repeated failures.
         if now >= valid_until or not has_failed(backend):
-            before = backend.reason
+            # `kept_by_panic` reads `backend.reason`, so apply this result for the moment.
+            old_reason = backend.reason
             backend.reason = reason
-            kept = set(kept_by_panic(pool))
-            backend.reason = before
-            self._panics[pool.name] = now + VALID_S_PER_BACKEND * len(pool.backends), kept
-        return kept
+            kept_up = set(kept_by_panic(pool))
+            backend.reason = old_reason
+            self._panics[pool.name] = now + VALID_S_PER_BACKEND * len(pool.backends), kept_up
+        return kept_up
 
     def _keep_up(self, backend: Backend, reason: str) -> None:
-        """Let `backend` serve in a panic; afterwards it has `fall` probes to recover."""
+        """Keep `backend` up in a panic. Once that ends, it takes `fall` failures to go down."""
         watch = self._watches.get(backend)
         if watch is not None and not watch.is_in_cooldown:
             settings = watch.pool.settings.health
@@ -662,26 +757,32 @@ async def _probe_backend(
     pool: Pool,
     health: HealthSettings,
     detector: mysql.Detector | None,
-    silent: SilentProbe | None,
+    udp_probe: SilentProbe | None,
     on_waiting: Callable[[], None] | None,
 ) -> str | None:
+    """Call `probe` with the address and the protocol settings of `backend` and its pool."""
     return await probe(
         backend.address if health.port is None else _at_port(health.port, backend.address),
         health,
+        # A separate health-check port gets no PROXY header.
         proxy_protocol=backend.configured_backend.proxy_protocol if health.port is None else None,
         tls=pool.probe_tls(health.scheme),
         speaks_http2=pool.settings.protocol == "h2" and health.scheme is None,
         detector=detector,
-        silent=silent,
+        silent=udp_probe,
         on_waiting=on_waiting,
     )
 
 
 def _health_of(backend: Backend, pool: Pool) -> HealthSettings:
     """Return the pool's health check settings, with the overrides of `backend`."""
-    own = backend.configured_backend.health
-    common = pool.settings.health
-    return common if own is None else common.model_copy(update=own.model_dump(exclude_none=True))
+    overrides = backend.configured_backend.health
+    pool_health = pool.settings.health
+    return (
+        pool_health
+        if overrides is None
+        else pool_health.model_copy(update=overrides.model_dump(exclude_none=True))
+    )
 
 
 def _at_port(port: int, address: Address) -> Address:
@@ -692,9 +793,9 @@ def _at_port(port: int, address: Address) -> Address:
 
 
 async def _wait_out_cooldown(watch: _Watch) -> None:
-    """Wait until a backend's cooldown is over, or its pool has no other backend left."""
+    """Wait until a backend's cooldown is over, or its pool has no other backend to serve."""
     while watch.is_in_cooldown and any(
-        each.is_ready and each.is_sticky for each in watch.pool.backends.values()
+        other.is_ready and other.is_sticky for other in watch.pool.backends.values()
     ):
         next_at = trio.current_time() + watch.pool.settings.health.interval_s
         await trio.sleep_until(min(watch.cooldown_until, next_at))
@@ -710,23 +811,28 @@ def _can_do_without(backend: Backend, pool: Pool) -> bool:
 
     Backends that only serve an error page are not counted.
     """
-    there = [
-        each for each in probe_targets(pool.backends.values()) if each.configured_backend.is_sticky
+    targets = [
+        target
+        for target in probe_targets(pool.backends.values())
+        if target.configured_backend.is_sticky
     ]
-    return 2 * sum(other.is_ready for other in there if other is not backend) >= len(there)
+    return 2 * sum(other.is_ready for other in targets if other is not backend) >= len(targets)
 
 
 def _note_drain(target: Backend, pool: Pool, result: str) -> str:
-    """Begin or end the drain that `target` asks for, by a probe's result; return its fault."""
-    asks = result == ASKS_FOR_DRAIN
-    if result and not asks:
-        return result
-    if asks != target.asks_for_drain:
-        target.asks_for_drain = asks
+    """Begin or end the drain that `target` asks for in a probe's `result`.
+
+    Returns the probe's error message, which is empty if it has passed or only asks for a drain.
+    """
+    asks_for_drain = result == ASKS_FOR_DRAIN
+    if result and not asks_for_drain:
+        return result  # A failed probe neither begins nor ends a drain.
+    if asks_for_drain != target.asks_for_drain:
+        target.asks_for_drain = asks_for_drain
         if target.healthy:
-            target.set_healthy(True)  # This derives its state again.
+            target.set_healthy(True)  # The health stays, but this recomputes the target's state.
         log.info(
-            "backend asks for a drain" if asks else "backend no longer asks for a drain",
+            "backend asks for a drain" if asks_for_drain else "backend no longer asks for a drain",
             pool=pool.name,
             backend=target.name,
             address=describe_address(target.address),
@@ -737,23 +843,24 @@ def _note_drain(target: Backend, pool: Pool, result: str) -> str:
 def _set_health(backend: Backend, pool: Pool, *, healthy: bool, reason: str) -> None:
     """Set the state of `backend`, and log what has changed."""
     configured_backend = backend.configured_backend
-    is_new = backend.reason == NOT_PROBED
+    is_first_probe = backend.reason == NOT_PROBED
     was_healthy = configured_backend.healthy
-    changes = healthy != backend.healthy
+    target_changes = healthy != backend.healthy
     backend.reason = reason
     backend.set_healthy(healthy)
-    if is_new and healthy:
-        return  # This is not worth a log message.
-    tell = log.info if healthy else log.warning
+    if is_first_probe and healthy:
+        return  # A new backend that passes its first probe is not worth a log message.
+
+    log_change = log.info if healthy else log.warning
     if configured_backend.healthy != was_healthy:
-        tell(
+        log_change(
             "backend is up" if healthy else "backend is down",
             pool=pool.name,
             backend=backend.name,
             reason=reason,
         )
-    elif changes:
-        tell(
+    elif target_changes:
+        log_change(
             "an address of a backend is up" if healthy else "an address of a backend is down",
             pool=pool.name,
             backend=backend.name,
@@ -772,7 +879,10 @@ def _probes_alike(one: Pool, other: Pool) -> bool:
 
 
 def _is_left_to_kubernetes(pool: Pool) -> bool:
-    """Return whether the backends are pods, and a probe would only connect to them."""
+    """Return whether the backends are pods, and a probe would only connect to them.
+
+    Kubernetes probes such pods itself, so this node seldom does; see `POD_INTERVAL_S`.
+    """
     only_connects = pool.settings.health.path is None and not pool.settings.health.steps
     return only_connects and isinstance(pool.settings.discover, ServicePort)
 
@@ -807,58 +917,69 @@ async def probe(
             none.
         tls: the TLS settings; None: connect in plain text.
         speaks_http2: whether to send the request by HTTP/2.
-        detector, silent: have what earlier probes of this backend have found out.
-        on_waiting: called when the probe merely waits for the backend, unless it ends before.
+        detector: remembers from earlier probes whether the backend is a MySQL server.
+        silent: remembers the errors of earlier UDP probes of this backend.
+        on_waiting: called once the probe merely waits for the backend, unless it ends before that.
 
     Returns:
-        The fault of the backend; empty if it is healthy; `ASKS_FOR_DRAIN` if it does so; None if
-        the probe could not be made, as this node is out of descriptors.
+        An error message, which is empty if the backend is healthy. `ASKS_FOR_DRAIN` if the backend
+        asks for a drain. None if this node is out of descriptors, and could not make the probe.
     """
     conversation = Conversation(settings, detector or mysql.Detector(), on_waiting)
-    by_udp = settings.path is None and settings.protocol == "udp"
+    uses_udp = settings.path is None and settings.protocol == "udp"
     try:
-        if by_udp and not settings.steps:
+        if uses_udp and not settings.steps:
             if on_waiting is not None:
                 on_waiting()  # Most services do not answer, so the probe waits for its time-out.
-            with closing(SilentProbe(UdpPort(), UdpPort())) as single:
-                await (silent or single).run(address, timeout_s=settings.timeout_s)
+            with closing(SilentProbe(UdpPort(), UdpPort())) as one_off_probe:
+                await (silent or one_off_probe).run(address, timeout_s=settings.timeout_s)
             return ""
-        look = partial(
+
+        run_probe = partial(
             _probe_by_connection, address, settings, proxy_protocol, tls, speaks_http2, conversation
         )
-        if by_udp:
-            look = partial(_probe_by_datagrams, address, conversation)
-        late = await _in_time(look, settings.timeout_s, on_waiting)
-        return "" if conversation.has_passed else conversation.fault or late
+        if uses_udp:
+            run_probe = partial(_probe_by_datagrams, address, conversation)
+        timeout_message = await _in_time(run_probe, settings.timeout_s, on_waiting)
+        if conversation.has_passed:
+            return ""
+        # A step that is still waiting explains a time-out better than the general message.
+        return conversation.fault or timeout_message
     except UpstreamError as error:
+        # Status 503 means that this node is out of resources, which is not the backend's fault.
         return None if error.status == 503 else str(error)
 
 
 async def _in_time(
-    look: Callable[[], Awaitable[None]], timeout_s: float, on_waiting: Callable[[], None] | None
+    run_probe: Callable[[], Awaitable[None]],
+    timeout_s: float,
+    on_waiting: Callable[[], None] | None,
 ) -> str:
-    """Return the fault if `look` does not return in time, else an empty string.
+    """Await `run_probe`; return an error message if it times out, else an empty string.
+
+    `on_waiting` is called if the probe is still running after a short while.
 
     Raises:
-        UpstreamError: `look` has raised it.
+        UpstreamError: the probe has failed.
     """
     if on_waiting is None:
         with own_time.move_on_after(timeout_s):
-            await look()
+            await run_probe()
             return ""
         return f"no answer within {timeout_s:g} s"
+
     fault: UpstreamError | None = None
-    beginning_s = min(timeout_s / own_time.STEPS, BEGINNING_S_MAX)
+    starting_s = min(timeout_s / own_time.STEPS, BEGINNING_S_MAX)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_call_after, beginning_s, on_waiting)
+        nursery.start_soon(_call_after, starting_s, on_waiting)
         try:
-            late = await _in_time(look, timeout_s, None)
+            timeout_message = await _in_time(run_probe, timeout_s, None)
         except UpstreamError as error:
             fault = error  # If raised inside the nursery, it would become an exception group.
         nursery.cancel_scope.cancel()
     if fault is not None:
         raise fault
-    return late
+    return timeout_message
 
 
 async def _call_after(wait_s: float, call: Callable[[], None]) -> None:
@@ -872,7 +993,8 @@ async def _probe_by_datagrams(address: Address, conversation: Conversation) -> N
             await conversation.hold(sock)
         except OSError as error:
             if isinstance(error, ConnectionRefusedError):
-                # Hosts rate-limit ICMP errors, so other closed ports there may now stay silent.
+                # Hosts rate-limit ICMP errors, so other closed ports there may now stay silent. A
+                # throwaway `UdpPort` records the refusal for the whole machine.
                 UdpPort().note_refusal(sock.getpeername()[0])
             raise connect_failure(address, error) from error
 
@@ -886,8 +1008,9 @@ async def _probe_by_connection(
     conversation: Conversation,
 ) -> None:
     """Return if the backend is healthy; else raise `UpstreamError`, as `connect_tcp` does."""
-    first = b"" if proxy_protocol is None else partial(_proxy_header, proxy_protocol)
-    with await connect(address, tls, timeout_s=math.inf, first=first) as sock:
+    proxy_header = b"" if proxy_protocol is None else partial(_proxy_header, proxy_protocol)
+    # The caller's time-out covers the whole probe, including the connect.
+    with await connect(address, tls, timeout_s=math.inf, first=proxy_header) as sock:
         host = settings.host or _host_of(address, tls)
         has_tls = tls is not None
         try:
@@ -908,8 +1031,8 @@ async def _probe_by_connection(
             raise UpstreamError(status_of(error), fault) from error
 
 
-def _proxy_header(version: ProxyVersion, own: Address, backend: Address) -> bytes:
-    return write_own_header(version, AddressPair(own, backend))
+def _proxy_header(version: ProxyVersion, local_address: Address, backend_address: Address) -> bytes:
+    return write_own_header(version, AddressPair(local_address, backend_address))
 
 
 def _host_of(address: Address, tls: ClientTls | None) -> str:

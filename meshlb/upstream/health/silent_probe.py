@@ -1,7 +1,9 @@
-"""Probes a UDP port with an empty datagram, which few services answer: only ICMP shows a fault.
+"""Probes a UDP port with an empty datagram. Few services reply, so only ICMP shows a failure.
 
-Silence passes, unless it follows a fault so closely that it proves nothing; see `udp_port`. It
-fails if the port has just refused, and its machine goes on refusing other datagrams.
+A closed port causes a refusal (ICMP "port unreachable"), and silence normally passes the probe. But
+machines rate-limit their refusals (see `udp_port`), so silence soon after an error is inconclusive.
+Silence fails the probe if the port has just refused, and its machine goes on refusing other
+datagrams.
 
 "Host unreachable" comes only when ARP gives up, which is three seconds later and so usually after
 the probe's time-out. The socket therefore stays open, and a later probe reports its error.
@@ -23,32 +25,39 @@ from meshlb.net.sockets.udp import connect_udp
 from meshlb.upstream.health.udp_port import UdpPort
 
 LATE_S_MAX: Final = 4.0
-"""How long a socket waits for a late error before that of a newer probe replaces it."""
+"""How long a probe's socket stays open for a late error before a newer one replaces it."""
 
 UNREACHABLE_S: Final = 7.0
 """How long silence proves nothing after "host unreachable": two rounds of ARP, and a margin."""
 
 ANSWERING_S: Final = 30.0
-"""How long a reply to a flow outweighs "host unreachable". Idle VPNs send about every 25 s."""
+"""How long after a reply to a client's flow "host unreachable" does not fail a probe.
+
+Idle VPNs send a datagram about every 25 s.
+"""
 
 
 class SilentProbe:
-    """The probes of one port. Call `close` after the last one.
+    """Runs the successive probes of one UDP port. Call `close` after the last probe.
 
     Attributes:
         is_inconclusive: whether the latest probe has not failed, but proves nothing.
     """
 
     def __init__(self, port: UdpPort, port_of_flows: UdpPort) -> None:
-        """The two ports differ if the check has its own `port`."""
+        """Use the records of the probed port, and of the port to which clients' flows go.
+
+        The two differ if the health check has its own `port` option.
+        """
         self._port = port
         self._port_of_flows = port_of_flows
         self._earlier: socket.socket | None = None
+        """The socket of an earlier probe, kept open because its error may come late."""
         self._earlier_at = self._unreachable_at = -math.inf
         self.is_inconclusive = False
 
     def continue_after(self, fault: str) -> None:
-        """Take over the latest `fault` from before a reload or an upgrade."""
+        """Take over the error message of the last probe before a reload or an upgrade."""
         if os.strerror(errno.EHOSTUNREACH).lower() in fault.lower():
             self._unreachable_at = trio.current_time()
 
@@ -65,6 +74,7 @@ class SilentProbe:
                 try:
                     self._raise_late_error()
                 finally:
+                    # Keep this socket open for a late error, unless another is kept already.
                     if self._earlier is None:
                         self._earlier = sock
                         self._earlier_at = sent_at
@@ -72,6 +82,7 @@ class SilentProbe:
                 self._judge_silence(sent_at)
             except UnreachableError as error:
                 self._unreachable_at = trio.current_time()
+                # If clients have had replies lately, the error is inconclusive.
                 if sent_at >= self._port_of_flows.answered_at + ANSWERING_S:
                     raise connect_failure(address, error) from error
                 self.is_inconclusive = True
@@ -80,6 +91,7 @@ class SilentProbe:
                 raise connect_failure(address, error) from error
 
     async def _is_answered(self, sock: socket.socket, timeout_s: float) -> bool:
+        """Send the empty datagram; return whether a reply came in time, or raise its ICMP error."""
         report_all_errors(sock)
         with trio.move_on_after(timeout_s):
             try:
@@ -91,11 +103,13 @@ class SilentProbe:
                 self._port.note_refusal(sock.getpeername()[0])
                 raise
             except OSError as error:
-                if error.errno not in (errno.EAGAIN, errno.ENOBUFS):  # This node's queue is full.
+                # These two errors only mean that this node's own queue is full.
+                if error.errno not in (errno.EAGAIN, errno.ENOBUFS):
                     raise
         return False
 
     def _raise_late_error(self) -> None:
+        """Raise the error, if any, that has arrived in the meantime for an earlier probe."""
         if self._earlier is None:
             return
         try:
@@ -107,19 +121,22 @@ class SilentProbe:
             self.close()
 
     def _judge_silence(self, sent_at: float) -> None:
-        is_in_doubt = self._port.is_in_doubt(sent_at)
-        if is_in_doubt and self._seems_closed(sent_at):
+        """Decide whether silence passes the probe, is inconclusive, or fails it with `OSError`."""
+        may_be_rate_limited = self._port.is_in_doubt(sent_at)
+        if may_be_rate_limited and self._seems_closed(sent_at):
             raise OSError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         may_be_unreachable = (
             self._port_of_flows.answered_at < self._unreachable_at
             and sent_at < self._unreachable_at + UNREACHABLE_S
         )
-        self.is_inconclusive = is_in_doubt or may_be_unreachable
+        self.is_inconclusive = may_be_rate_limited or may_be_unreachable
 
     def _seems_closed(self, sent_at: float) -> bool:
-        """Return whether another datagram has probably got the refusal that this probe lacks."""
+        """Return whether the port is probably closed, and another datagram got the refusal."""
         port = self._port
-        if self._port_of_flows.is_one_way:  # Nobody repeats what is lost while probes hesitate.
+        if self._port_of_flows.is_one_way:
+            # Nobody resends the datagrams that are lost while probes are inconclusive, so a very
+            # recent refusal by any port of the machine is enough.
             return port.may_withhold_refusal(sent_at + port.refusal_gap_s / 2)
         return port.stays_closed and port.refused_at > sent_at
 
