@@ -1,1 +1,1 @@
-"""Floating addresses at a member; `core.addresses` decides who holds them."""
+"""Runs floating (virtual) IP addresses at a member; `core.addresses` decides who holds them."""

@@ -1,7 +1,8 @@
-"""The addresses at which clients reach each member, and how well it can serve them.
+"""Exchanges the addresses at which clients reach each member, and whether it can serve them.
 
-The built-in name server answers with these addresses. A member sends each change to all others at
-once, and its full state on each new stream. Its last report is kept while the view contains it.
+The built-in DNS server answers with these addresses. A member sends each change to all others at
+once, and its full state on each new stream. Its last report is kept for as long as it is in the
+member list.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -23,11 +24,13 @@ ADDRESSES_MAX: Final = 16
 """The number of addresses of one member; a payload with more is malformed."""
 
 POLL_S: Final = 0.1
-"""How often this member checks how well it can serve clients; no single event signals a change."""
+"""How often this member checks whether it can serve clients. It has to poll, because no single
+event signals a change.
+"""
 
 
 class MemberAddresses(NamedTuple):
-    """The state that a member reports."""
+    """A member's report: how well it can serve clients, and the IP addresses that they use."""
 
     standing: NodeStanding
     addresses: tuple[str, ...]
@@ -44,29 +47,33 @@ class ClientAddresses:
         self._mesh = mesh
         self._here = here
         self._told = MemberAddresses(NodeStanding.CLOSED, ())
+        """This member's state as it was last broadcast."""
         self._known = Reports[MemberAddresses](
             mesh,
             CLIENT_ADDRESSES,
             self._receive,
             Until.DISCONNECTED,
+            # Keep the report of a disconnected member; `_tick` drops it when the member is
+            # forgotten.
             grace_s=math.inf,
             greet=self._post,
         )
 
-    def _receive(self, sender: NodeName, told: MemberAddresses) -> None:
-        if len(told.addresses) > ADDRESSES_MAX or not all(map(is_ip, told.addresses)):
+    def _receive(self, sender: NodeName, report: MemberAddresses) -> None:
+        if len(report.addresses) > ADDRESSES_MAX or not all(map(is_ip, report.addresses)):
             raise ValueError("the list of addresses for clients is malformed or too long")
-        self._known.keep(sender, told)
+        self._known.keep(sender, report)
 
     def _post(self, peer: NodeName | None = None) -> None:
-        told = self._told._replace(addresses=self._told.addresses[:ADDRESSES_MAX])
-        self._mesh.best_effort.post(CLIENT_ADDRESSES, told, to=peer)
+        """Send this member's state to `peer`, or to all members."""
+        report = self._told._replace(addresses=self._told.addresses[:ADDRESSES_MAX])
+        self._mesh.best_effort.post(CLIENT_ADDRESSES, report, to=peer)
 
     def announce(self) -> None:
         """Send this member's state to all others if it has changed."""
-        told = self._here()
-        if told != self._told:
-            self._told = told
+        report = self._here()
+        if report != self._told:
+            self._told = report
             self._post()
 
     async def run(self) -> None:
@@ -74,22 +81,24 @@ class ClientAddresses:
         await alarms.repeat(self._tick)
 
     def _tick(self) -> float:
+        """Broadcast any change, forget former members, and return the seconds to the next call."""
         self.announce()
-        there = {member.name for member in self._mesh.members()}
-        self._known.forget(*self._known.latest().keys() - there)
+        member_names = {member.name for member in self._mesh.members()}
+        self._known.forget(*self._known.latest().keys() - member_names)
         return POLL_S
 
     def places(self) -> Iterator[NodeAddresses]:
-        """Yield the client addresses of this member, and those of the others in the view."""
+        """Yield the client addresses and the state of this member, and then of each other one."""
         standing, addresses = self._here()
         yield NodeAddresses(addresses, standing, ObservedNode.WELL)
-        known = self._known.latest()
+        reports = self._known.latest()
         for member in self._mesh.members()[1:]:
-            if member.name in known and member.state is not MemberState.LEFT:
-                standing, addresses = known[member.name]
+            if member.name in reports and member.state is not MemberState.LEFT:
+                standing, addresses = reports[member.name]
                 yield NodeAddresses(addresses, standing, self._sight_of(member))
 
     def _sight_of(self, member: Member) -> ObservedNode:
+        """Return how `member` looks from here: dead, doubtful (suspect or disconnected) or well."""
         if not member.is_live:
             return ObservedNode.LOST
         is_well = member.state is MemberState.ALIVE and not self._known.has_ended(member.name)

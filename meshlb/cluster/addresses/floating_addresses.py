@@ -1,17 +1,20 @@
 """Holds floating (virtual) IP addresses: exchanges leases, and configures the interfaces.
 
-A member keeps an address on its interface while a majority of the voters renew its lease. If one of
-only two voters is silent, the other probes the local network instead (`neighbour_probes`). Every
-member answers as a voter, even if its configuration names no addresses yet. An address that moves
-without a failure is released once its clients have gone or are cut. If a lease lapses, the
-address may come straight back, so its connections are closed only once another member has it.
-`meshlb.core.addresses` decides which member holds which address, also at a site that is cut off.
-No member holds or removes a listed address that a machine needs (`permanent_addresses`).
+A member keeps an address on its interface while a majority of the voters renew its lease. Several
+times a second it takes a step, in which it broadcasts a `LeaseRequest`. If one of only two voters
+is silent, the other probes the local network instead (`neighbour_probes`). Every member answers as
+a voter, even if its configuration names no addresses yet.
 
-In each *step*, a member broadcasts a `LeaseRequest`. The keys of `Holder.history`
-are the addresses that it holds now. Connections are *stranded* if another member has their address.
-In an upgrade, the old process first renews more often, and then *rests*: it stops
-renewing, and leaves the addresses on the interfaces. The new process *inherits* them.
+`meshlb.core.addresses` decides which member holds which address. That includes a site (the members
+on one network) that is cut off from the others. No member holds or removes a configured address
+that a machine needs as its own (`permanent_addresses`).
+
+An address that moves without a failure is released once its clients have left or were disconnected.
+If a lease lapses, the address may come straight back. So its connections are closed only once
+another member has the address, which leaves them stranded here.
+
+In a hot upgrade, the old process first renews its leases more often. Then it stops renewing, and
+leaves the addresses on the interfaces, where the new process inherits them.
 
 Spec: protocol/spec/addresses.md.
 """
@@ -64,70 +67,81 @@ class LeaseReply(NamedTuple):
     """The answer of a voter to a lease request."""
 
     number: int
-    """The number of the request."""
+    """The number of the request that this answers."""
     addresses: tuple[str, ...]
+    """The addresses that the voter leases to the sender of the request."""
 
 
 ADDRESSES: Final = Topic("addresses", LeaseRequest, in_lockdown=True)
 LEASED: Final = Topic("addresses-leased", LeaseReply, in_lockdown=True)
 TAKEN: Final = Topic("addresses-taken", dict[str, tuple[float, str]], in_lockdown=True)
-"""Maps each address that the sender holds to (seconds since it took the address, reason)."""
+"""The topic on which a member maps each address that it holds to (seconds since it acquired the
+address, reason).
+"""
 
 HISTORY_EVERY_S: Final = 10.0
 """How often a member repeats since when it has held its addresses, as other members may have
 started meanwhile. Changes are sent at once."""
 
 LOOK_AROUND_EVERY_S: Final = 10.0
-"""How often this member records which machines answer on the network while the other one of two
-voters is reachable."""
+"""How often this member records which neighbours answer probes in normal times. It needs to know
+that later, if the network has to vote in place of a silent member.
+"""
 
 READY_POLL_S: Final = 0.02
+"""How often a starting node checks whether it has begun to serve clients."""
 
 UPGRADE_S_MAX: Final = 5.0
 """How long the new process of an upgrade keeps the addresses although it does not serve yet, while
-new clients wait. It may look for an absent member for 3.5 s. After this time the addresses move."""
+new clients wait. It may spend 3.5 s looking for an absent member. After this time the addresses
+move to other members.
+"""
 
 INTERFACES_POLL_S: Final = 2.0
 """How often this member checks the networks of its interfaces."""
 
 REFUSED_S: Final = 10.0
-"""How long this member leaves its addresses to others after the kernel has refused one: the
-interface may be down."""
+"""How long this member leaves its addresses to others after the kernel has refused to add one,
+because the interface may be down.
+"""
 
 ANNOUNCED_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0, 8.0, 20.0)
-"""When an address is announced after this member has taken it: announcements get lost, and switches
-learn late."""
+"""The times after acquiring an address at which it is announced by gratuitous ARP or NDP. There are
+several, because announcements get lost, and switches learn late.
+"""
 
 ALONE_ANNOUNCED_S: Final = 1.0
 """How often the series of announcements restarts while the other one of two voters is silent."""
 
 NAMED_MAX: Final = 1_024
-"""The number of addresses in one request; a longer one is malformed."""
+"""The most addresses in each list of a lease request; a longer list is malformed."""
 
 _PART: Final = "floating addresses"
+"""The name of this component in bug reports."""
 
 _AWAY: Final = "this node is drained or leaving"
 
 _draw = partial(random.SystemRandom().randint, 0)
+"""Returns a random integer from 0 to its argument, inclusive."""
 
 _log = structlog.get_logger("meshlb.addresses")
 
 
 class AddressClients(Protocol):
-    """The clients of this node, as far as they matter to a move of their address."""
+    """What a move of a floating address needs to do with this node's client connections."""
 
     @property
     def are_changing_process(self) -> bool:
         """Whether an upgrade is moving connections, so that some might not be found."""
 
     async def least_used(self, hosts: Sequence[str]) -> str:
-        """Return the address whose move would cut the fewest clients."""
+        """Return the address among `hosts` whose move would disconnect the fewest clients."""
 
     async def wait_for_long_requests(self, hosts: Collection[str]) -> None:
-        """Wait a limited time for long requests at `hosts`; clients notice nothing of it."""
+        """Wait a limited time for long requests at `hosts` to end; clients notice nothing."""
 
     def drained(self, hosts: Collection[str]) -> AbstractAsyncContextManager[None]:
-        """Like `newcomers_waiting`, but first give the clients a few seconds to leave."""
+        """Do as `newcomers_waiting`, but first give connected clients a few seconds to leave."""
 
     def newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
         """Return a context in which new connections to `hosts` wait."""
@@ -140,14 +154,15 @@ class AddressClients(Protocol):
 
 
 class AddressCleanup:
-    """The clean-up of addresses if this process is killed, and the leases for the next one.
+    """Removes this process's addresses if it is killed, and saves its leases for the next one.
 
     Attributes:
-        found: the leases that the previous process left; empty if that is not known.
+        found: the packed snapshot of the leases that the previous process had granted; empty if
+            there is none.
     """
 
     def __init__(self, mesh: Mesh, folder: Path) -> None:
-        """Take the leases from `folder`; no clean-up is prepared yet."""
+        """Read the previous process's leases from `folder`; no clean-up is prepared yet."""
         self._mesh = mesh
         self._file = HandoffFile(folder / LEASES_FILE)
         self.found = self._file.found
@@ -159,14 +174,23 @@ class AddressCleanup:
     ) -> None:
         """Prepare the clean-up for the case that this process is killed.
 
-        The clean-up removes each (address, interface index) in `held`, and only then sends
-        `farewell` to all members. The next process finds `left`, a snapshot of the granted leases.
+        Args:
+            held: the addresses to remove, each with the index of its interface.
+            farewell: the request that releases the leases. It is sent to all members, but only
+                after the addresses are removed.
+            left: a snapshot of the leases that this voter has granted, for the next process.
         """
-        others = [member.address for member in self._mesh.members()[1:]]
-        members = [(int(family_of(place.host)), (place.host, place.port)) for place in others]
+        peer_addresses = [
+            member.address for member in self._mesh.members()[1:]
+        ]  # The first is this node.
+        destinations = [
+            (int(family_of(peer.host)), (peer.host, peer.port)) for peer in peer_addresses
+        ]
         removals = [removal(address, index) for address, index in held]
         try:
-            self._last_will.write(removals, self._mesh.sealed(ADDRESSES, farewell), members, left)
+            self._last_will.write(
+                removals, self._mesh.sealed(ADDRESSES, farewell), destinations, left
+            )
         except OSError as error:
             if not self._is_told:
                 self._is_told = True
@@ -180,17 +204,19 @@ class AddressCleanup:
         """Cancel the clean-up."""
         self._last_will.revoke()
 
-    def leave(self, left: bytes) -> None:
+    def leave(self, lease_snapshot: bytes) -> None:
         """Save the snapshot of granted leases for the next process, as this one ends normally."""
-        self._file.leave(left)
+        self._file.leave(lease_snapshot)
 
 
 class FloatingAddresses:
-    """The floating addresses, from the point of view of one member.
+    """Acquires, renews and releases this member's floating addresses, and votes on others'.
 
     Attributes:
+        addresses: the configured floating addresses, by their IP address as text.
+        lacks: why this process may not hold addresses; empty if it may.
         taken: how often this member has taken over an address.
-        networks: this machine's own address on each network that has floating ones.
+        networks: this machine's own address on each network that has floating addresses.
         on_taken: called with each address that this member takes over.
     """
 
@@ -212,7 +238,7 @@ class FloatingAddresses:
         sites: SiteReports,
         permanent: PermanentAddresses,
     ) -> None:
-        """Answer the requests of others from now on; `run` starts to send its own.
+        """Answer other members' lease requests from now on; `run` starts to send this member's.
 
         Args:
             addresses: the floating addresses in the configuration.
@@ -230,9 +256,12 @@ class FloatingAddresses:
         self._sites = sites
         self._neighbours = neighbours
         self._warnings = TakeoverWarnings()
-        self._probes = NeighbourProbes(interfaces, neighbours, [str(each.ip) for each in addresses])
+        self._probes = NeighbourProbes(
+            interfaces, neighbours, [str(address.ip) for address in addresses]
+        )
         self._looked_around_at = -LOOK_AROUND_EVERY_S
         self._others = tuple[str, ...]()
+        """The latest known IP addresses of the other voter, or of the site's other members."""
         self.lacks = lacks
         self._voters = voters
         self._may_serve = may_serve
@@ -241,25 +270,35 @@ class FloatingAddresses:
         self._permanent = permanent
         self.addresses = {str(address.ip): address for address in addresses}
         self._ahead_s = time.monotonic() - trio.current_time()
+        """How far the machine's monotonic clock is ahead of trio's."""
         self._lender = AddressLeases(netns, read_snapshot(will.found), now=self._now())
+        """The leases that this member grants as a voter."""
         self._request: LeaseRequest | None = None
         """The latest request of this member; None while no clean-up is prepared."""
         self._interface_indices: dict[str, int] = {}
         """Maps each floating address to the index of the interface in whose network it lies."""
         self._interfaces_at = -INTERFACES_POLL_S
+        """When the interfaces were last read."""
         self._saved_grants = self._lender.granted
+        """How many leases had been granted when their snapshot was last saved."""
         self._fails_since = math.inf
-        self._refusal, self._refused_until = "", 0.0
+        """Since when renewals have been raising unexpected errors; infinity if they work."""
+        self._refusal = ""
         """The kernel's latest error when interfaces were read or changed."""
+        self._refused_until = 0.0
+        """Until when this member holds no addresses because of that error."""
         self._given = self._find_interfaces(self._now())
-        """The interface that has each address now, as far as this process knows."""
+        """The index of the interface that has each address now, as far as this process knows."""
         self._holder = Holder(mesh.name, netns, _draw, present=self._given, now=self._now())
+        """Decides which addresses this member holds; they are the keys of its `history`."""
         self._told = dict[str, Acquired]()
+        """What this member last reported on the topic `TAKEN`."""
         self._told_at = 0.0
         self._announcing: dict[str, tuple[float, int]] = {}
-        """When each address was taken, and how often it has been announced."""
+        """For each address held, when its series of announcements began, and how many were sent."""
         self.taken = 0
         self._is_resting = False
+        """Whether this process has stopped renewing, and leaves the addresses to the next one."""
         self._is_away = False
         self._released: dict[str, str] = {}
         """Why this member last released each address, if that was its own decision."""
@@ -272,17 +311,19 @@ class FloatingAddresses:
         """Create the state for addresses that pass to another member or process."""
         self._moving = trio.Lock()
         self._due: tuple[str, ...] = ()
-        """The addresses that another member should have, as of the last step."""
+        """The addresses that should move to another member, as of the last step."""
         self._long_wait = trio.CancelScope()
-        """The scope in which a move waits for long requests."""
+        """The scope in which a move waits for long requests; an upgrade cancels it."""
         self._is_free = trio.Event()
-        """Set when a step is due early, for instance as another member has released an address."""
+        """Set to run the next step at once, for instance as another member has released an address.
+        """
         self._inherited = frozenset[str]()
-        """The addresses of the previous process, until this one serves."""
+        """The addresses inherited from the previous process; empty once this process serves."""
         self._is_handing_over = False
         """Whether the next process is about to take over; see `prepare_rest`."""
 
     def _join(self, mesh: Mesh) -> None:
+        """Register for the address topics, and offer to take over a sick member's addresses."""
         mesh.broadcasts.handle(ADDRESSES, self.receive_request)
         mesh.broadcasts.handle(LEASED, self.receive_answer)
         mesh.broadcasts.handle(TAKEN, self._receive_history)
@@ -290,20 +331,26 @@ class FloatingAddresses:
         mesh.fitness.offer(Duty.ADDRESS, lambda: bool(self._able(may_serve=self._may_serve())))
 
     def _now(self) -> float:
-        """Return the time of this machine's clock, as trio's differs between processes."""
+        """Return the machine's monotonic time, because trio's clock differs between processes."""
         return trio.current_time() + self._ahead_s
 
     # State for operators -----------------------------------------------------------------
 
     def holders(self) -> dict[str, NodeName | None]:
         """Return the holder of each configured address, as far as this member knows."""
-        return {a: None if held is None else held.name for a, held in self.holdings().items()}
+        return {
+            address: None if holding is None else holding.name
+            for address, holding in self.holdings().items()
+        }
 
     def holdings(self) -> dict[str, Holding | None]:
         """Return the holder of each configured address, and since when and why it holds it."""
-        known = self._holder.holders(self._now())
-        owners = self.permanent_at()
-        return {a: None if a in owners else known.get(a) for a in self.addresses}
+        holdings = self._holder.holders(self._now())
+        permanent = self.permanent_at()
+        return {
+            address: None if address in permanent else holdings.get(address)
+            for address in self.addresses
+        }
 
     def permanent_at(self) -> dict[str, NodeName]:
         """Map each address that must not move to the member whose machine has it permanently."""
@@ -316,7 +363,10 @@ class FloatingAddresses:
     def held_for_s(self) -> dict[str, float]:
         """Return for how long each address has had its present holder; 0 if it has none."""
         now = self._now()
-        return {a: 0.0 if h is None else now - h.since for a, h in self.holdings().items()}
+        return {
+            address: 0.0 if holding is None else now - holding.since
+            for address, holding in self.holdings().items()
+        }
 
     def why_not(self, address: str) -> str:
         """Return why this member cannot hold an address; empty if it can."""
@@ -329,47 +379,58 @@ class FloatingAddresses:
         if address not in self._interface_indices:
             return f"no interface of this machine has a network with {address}"
         has_holder = address in self._holder.holders(self._now())
+        # If nobody holds the address, the network probes may explain why this member does not.
         return "" if has_holder else self._warnings.reasons.get(address, "")
 
     def holds_in_minority(self) -> bool:
         """Return whether this member may hold an address although it is not in the majority."""
         site = self._sites.site
-        # The site may stand in for the majority, and has a local address without any rival.
-        is_on_its_own = site.may_keep and frozenset() in site.rivals.values()
-        return self._may_serve() and (is_on_its_own or self._mesh.membership.has_majority)
+        # A cut-off site may keep its addresses. This member needs no other lease for an address
+        # without rivals, that is, without other members that might get it from the majority.
+        needs_no_other_lease = site.may_keep and frozenset() in site.rivals.values()
+        return self._may_serve() and (needs_no_other_lease or self._mesh.membership.has_majority)
 
     def is_held_unheard(self, address: str) -> bool:
-        """Return whether the address must be held by a live member whose requests do not arrive.
+        """Return whether `address` is presumably held by a member that is alive but silent.
 
-        That follows if this member could hold it and reaches a majority, yet gets no lease. It is
-        also assumed if only such members are on the address's network.
+        A member is silent if its lease requests do not arrive here. It must be the holder if this
+        member could hold the address and reaches a majority, yet gets no lease. That is also
+        assumed if only silent members are on the address's network.
         """
         if address in self.permanent_at():
             return False
-        alive = [m for m in self._mesh.members()[1:] if m.state is MemberState.ALIVE]
-        unheard = self._holder.unheard((m.name for m in alive if not m.is_witness), self._now())
-        on_its_network = self._sites.sites.near(address).intersection(m.name for m in alive)
-        if on_its_network and on_its_network <= unheard and address not in self._interface_indices:
+
+        alive = [member for member in self._mesh.members()[1:] if member.state is MemberState.ALIVE]
+        silent = self._holder.unheard(
+            (member.name for member in alive if not member.is_witness), self._now()
+        )
+        on_its_network = self._sites.sites.near(address).intersection(
+            member.name for member in alive
+        )
+        if on_its_network and on_its_network <= silent and address not in self._interface_indices:
             return True
-        heard = {self._mesh.name, *(m.name for m in alive)} - unheard
+
+        responsive = {self._mesh.name, *(member.name for member in alive)} - silent
         voters = self._voters()
-        votes = len(heard & {*voters.names})
+        votes = len(responsive & {*voters.names})
         reaches_majority = voters.may_lease and votes >= majority_of(len(voters.names))
         return (
-            bool(unheard)
-            and reaches_majority
-            and address in self._able(may_serve=self._may_serve())
+            bool(silent) and reaches_majority and address in self._able(may_serve=self._may_serve())
         )
 
     def others_at(self, own: InterfaceAddress, *, only_gateway: bool = False) -> list[str]:
-        """Return the gateways in the network of `own`; without any, the neighbours seen there."""
+        """Return the gateways in the network of this machine's address `own`.
+
+        If there are none, return the neighbours seen there instead, unless `only_gateway` is set.
+        Floating addresses and `own` itself are left out.
+        """
         index = own.interface
         network = own.address.network
         with contextlib.suppress(OSError):
-            heard = *self._neighbours.heard(index), *self._interfaces.neighbours(index)
-            for ips in (self._interfaces.gateways(index), () if only_gateway else heard):
-                others = (ip for ip in ips if ip not in (*self.addresses, str(own.address.ip)))
-                if found := [ip for ip in others if ip_address(ip) in network]:
+            neighbour_ips = *self._neighbours.heard(index), *self._interfaces.neighbours(index)
+            for ips in (self._interfaces.gateways(index), () if only_gateway else neighbour_ips):
+                other_ips = (ip for ip in ips if ip not in (*self.addresses, str(own.address.ip)))
+                if found := [ip for ip in other_ips if ip_address(ip) in network]:
                     return found
         return []
 
@@ -383,16 +444,18 @@ class FloatingAddresses:
 
     def recall(
         self,
-        kept: Mapping[str, tuple[float, str]],
-        used: Iterable[str] = (),
+        held_history: Mapping[str, tuple[float, str]],
+        addresses_in_use: Iterable[str] = (),
         *,
         is_away: bool = False,
     ) -> None:
-        """Restore the values that `kept`, `used` and `is_away` had in the previous process."""
+        """Restore the state that the previous process had when it handed over in an upgrade."""
         self._is_away = is_away
-        self._used.update(kept, used)
-        self._inherited = frozenset(kept)
-        self._holder.recall({address: Acquired(*taken) for address, taken in kept.items()})
+        self._used.update(held_history, addresses_in_use)
+        self._inherited = frozenset(held_history)
+        self._holder.recall(
+            {address: Acquired(*since_and_why) for address, since_and_why in held_history.items()}
+        )
 
     def _announce_history(self) -> None:
         """Send since when and why this member holds its addresses, if others may not know."""
@@ -401,7 +464,11 @@ class FloatingAddresses:
         if history != self._told or (history and now >= self._told_at + HISTORY_EVERY_S):
             self._told = history
             self._told_at = now
-            ages = {address: (now - taken.since, taken.why) for address, taken in history.items()}
+            # Send ages rather than times, because the members' clocks are unrelated.
+            ages = {
+                address: (now - acquired.since, acquired.why)
+                for address, acquired in history.items()
+            }
             self._mesh.best_effort.post(TAKEN, ages)
 
     def _receive_history(self, sender: NodeName, ages: Mapping[str, tuple[float, str]]) -> None:
@@ -412,12 +479,15 @@ class FloatingAddresses:
     # Requests and leases -----------------------------------------------------------------
 
     def receive_request(self, sender: NodeName, request: LeaseRequest) -> None:
-        """Handle the request of a member, which reports its addresses and asks for leases."""
+        """Handle a member's request, which reports its addresses and asks for leases."""
         if max(map(len, (request.held, request.sought, request.able))) > NAMED_MAX:
             raise ValueError("the lease request lists too many addresses")
         now = self._now()
-        if self._holder.receive(sender, request, now):
+        has_released_address = self._holder.receive(sender, request, now)
+        if has_released_address:
             self._is_free.set()
+
+        # Besides the voters, a member with site-local addresses grants leases too.
         voters = self._voters()
         is_at_site = self._sites.site.rivals and sender in self._sites.sites.reports
         if self._mesh.name in voters.names or is_at_site:
@@ -426,37 +496,44 @@ class FloatingAddresses:
                 self._mesh.best_effort.post(LEASED, LeaseReply(request.number, leased), to=sender)
 
     def _lease(self, request: LeaseRequest, voters: VotersList, now: float) -> tuple[str, ...]:
-        """Grant the leases that are possible; save each new one before it is used."""
+        """Grant the leases that are possible, and return their addresses."""
         if self._mesh.name not in voters.names:  # Only the members of its site count this lease.
             voters = voters._replace(may_lease=True)
         leased = self._lender.answer(request, voters, now)
+        # Save each new lease before it is sent, so that the next process knows it after a crash.
         if self._lender.granted > self._saved_grants:
             self._prepare_cleanup()
             self._saved_grants = self._lender.granted
         return leased
 
-    def receive_answer(self, voter: NodeName, leased: LeaseReply) -> None:
+    def receive_answer(self, voter: NodeName, reply: LeaseReply) -> None:
         """Use the leases that a voter has granted to this member."""
-        with Contained(_PART) as renewal:
-            if renewed := [*self._holder.answered(voter, *leased, self._now())]:
+        with Contained(_PART) as renewal:  # This reports an exception as a bug, and swallows it.
+            renewed = [*self._holder.answered(voter, *reply, self._now())]
+            if renewed:
                 for address in renewed:
-                    self._renew(address, leased.number)
+                    self._renew(address, reply.number)
                 self._fails_since = math.inf
         if renewal.has_failed:
             self._fails_since = min(self._fails_since, self._now())
-            if self._now() >= self._fails_since + VALID_S:  # Unused leases would keep others out.
+            # Leases that this member cannot use would only keep others from the addresses.
+            if self._now() >= self._fails_since + VALID_S:
                 self._refused("an internal error keeps this node from using its leases")
 
     async def _look_around(self) -> None:
-        """Record which neighbours answer while the other one of two voters is still reachable."""
+        """Record which neighbours answer probes in normal times, for comparison after a failure."""
         now = self._now()
         self._looked_around_at = now
-        for index in {*self._interface_indices.values()}:
+        for interface_index in {*self._interface_indices.values()}:
             with contextlib.suppress(OSError, KeyError):  # The interface is being removed.
-                await self._probes.look_around(index, self._other_voter(), now)
+                await self._probes.look_around(interface_index, self._other_voter(), now)
 
     def _is_calm(self) -> bool:
-        """Return whether `_look_around` is due: the network may vote, and a peer is reachable."""
+        """Return whether it is time to call `_look_around`.
+
+        That is only needed where the network may have to vote, with two voters or at a site. And it
+        is only done while another member that could hold an address is reachable.
+        """
         now = self._now()
         return (
             now >= self._looked_around_at + LOOK_AROUND_EVERY_S
@@ -465,48 +542,70 @@ class FloatingAddresses:
         )
 
     def _other_voter(self) -> tuple[str, ...]:
-        """Return the IPs of the other voter or the site's members, and floating IPs not held."""
+        """Return the IP addresses that belong to the peers whose silence the network may vote on.
+
+        Those peers are the other one of two voters, or the other members of the site. The floating
+        addresses that this member does not hold are included.
+        """
         names: Collection[NodeName] = self._voters().names
-        if local := self._sites.site.rivals:
-            names = {name for address in local for name in self._sites.sites.near(address)}
-        # A voter that has been gone for long is no longer a member.
-        hosts = [str(m.address.host) for m in self._mesh.members()[1:] if m.name in names]
+        if site_addresses := self._sites.site.rivals:
+            names = {name for address in site_addresses for name in self._sites.sites.near(address)}
+        # A voter that has been gone for long is no longer a member; then keep its last address.
+        hosts = [
+            str(member.address.host) for member in self._mesh.members()[1:] if member.name in names
+        ]
         self._others = tuple(hosts) or self._others
         return *self._others, *(self._interface_indices.keys() - self._holder.history.keys())
 
-    async def _probe(self, addresses: Collection[str], index: int, number: int) -> None:
-        """Ask the neighbours on an interface about addresses, as the other voter is silent."""
+    async def _probe(self, addresses: Collection[str], interface_index: int, number: int) -> None:
+        """Probe by ARP or NDP for addresses whose leases lack a majority, and act on the result.
+
+        `request_number` identifies the lease request that these probes belong to.
+        """
         try:
-            replies = await self._probes.ask(addresses, index, self._other_voter(), self._now())
+            replies = await self._probes.ask(
+                addresses, interface_index, self._other_voter(), self._now()
+            )
         except KeyError:
             return  # The interface is gone.
         for address, reply in replies.items():
             if not self._is_resting:
                 self._follow(address, reply, number)
-        if len(self._voters().names) == VOTERS:  # At a site, a switch may answer for this machine.
-            taken = [a for a, reply in replies.items() if reply.other and reply.other.has_it]
-            if stranded := self._take_stranded(taken):
+
+        # Close the connections at addresses that another machine has answered for. That is not done
+        # at a site, where a switch may answer on behalf of this machine.
+        if len(self._voters().names) == VOTERS:
+            held_elsewhere = [
+                address for address, reply in replies.items() if reply.other and reply.other.has_it
+            ]
+            if stranded := self._take_stranded(held_elsewhere):
                 await self._clients.close_stranded(stranded)
 
     def _follow(self, address: str, reply: ProbeReply, number: int) -> None:
         """Keep, take or release an address, depending on the neighbours' answers."""
         now = self._now()
-        other = reply.other
+        other_machine = reply.other
         self._warnings.note(address, reply, now, is_here=address in self._holder.history)
-        if other is not None:
-            if self._holder.opposed(
-                address, number, now, has_it=other.has_it, is_first=other.is_first
-            ):
+
+        if other_machine is not None:  # Another machine has the address, or is probing for it too.
+            must_yield = self._holder.opposed(
+                address, number, now, has_it=other_machine.has_it, is_first=other_machine.is_first
+            )
+            if must_yield:
                 self._release((address,), self._warnings.reasons[address])
                 self._is_free.set()
             else:
-                for renewed in self._holder.insists(address, number, now, has_it=other.has_it):
+                for renewed in self._holder.insists(
+                    address, number, now, has_it=other_machine.has_it
+                ):
                     self._renew(renewed, number)
-                    if other.has_it:
-                        # Clients may have learnt the other machine: announce this one again once
-                        # that one releases the address.
+                    if other_machine.has_it:
+                        # Clients may have cached the other machine's MAC address. So announce the
+                        # address again, once that machine has released it.
                         self._announcing[renewed] = now, 0
         elif not reply.error:
+            # Nobody answered. That proves something only if a known neighbour did answer its own
+            # probe, which shows that this machine is not the one that is cut off.
             is_proven = not reply.why_unproven
             for renewed in self._holder.silent(address, number, now, is_proven=is_proven):
                 self._renew(renewed, number)
@@ -514,16 +613,17 @@ class FloatingAddresses:
                 self._announce_alone(address, now)
 
     def _renew(self, address: str, number: int) -> None:
-        """Make the interface keep the address for another second."""
+        """Put the address on its interface for another second; announce it if it is new there."""
         if address not in self._interface_indices:
             return  # The interface is no longer in that network.
-        place = self.addresses[address]
+        ip_interface = self.addresses[address]
         index = self._interface_indices[address]
         try:
             self._given[address] = index
-            self._interfaces.add(place, index, valid_s=VALID_S)
+            self._interfaces.add(ip_interface, index, valid_s=VALID_S)
             if not self._holder.may_use(number, self._now()):
-                self._remove(address)  # This process was suspended meanwhile.
+                # This process was suspended meanwhile, so the lease may have ended.
+                self._remove(address)
                 return
         except InterfaceError as error:
             _log.error(
@@ -531,7 +631,8 @@ class FloatingAddresses:
             )
             self._refused(str(error))
             return
-        if address not in self._announcing:
+
+        if address not in self._announcing:  # This member has only just acquired the address.
             self.taken += 1
             self._announcing[address] = self._now(), 0
             reason = self._holder.history[address].why
@@ -541,37 +642,45 @@ class FloatingAddresses:
             self._remove_copies(address, index)
 
     def _remove_copies(self, address: str, index: int) -> None:
-        """Remove what keepalived or an operator has left of an address that this member holds.
+        """Remove other copies of an address that this member holds, such as one left by keepalived.
 
-        Such a copy never expires, and would be permanent if the machine lost its own address.
+        An operator may have added one too. Such a copy never expires, and would count as the
+        machine's permanent address if the machine lost its own.
         """
         with contextlib.suppress(InterfaceError, OSError):  # `_remove` tries again.
             if not self._permanent.is_here_now(address):
                 self._interfaces.remove_copies(self.addresses[address], index)
 
     def _remove_lost_copies(self, now: float) -> None:
-        """Remove copies that were here at the start, once another member holds their address."""
+        """Remove addresses found on the interfaces at the start, once another member holds them."""
         for address in self._given.keys() - self._holder.history.keys():
-            held = self.holdings()[address]
-            # A member that has just started names its own copies as held, without any lease.
-            if held is None or now < held.since + LEASE_S:
+            holding = self.holdings()[address]
+            # A member that has just started reports the addresses that it found as held, without
+            # any lease. So trust the report only after the duration of a lease.
+            if holding is None or now < holding.since + LEASE_S:
                 continue
+
             index = self._given.pop(address)
             ip = self.addresses[address].ip
-            # A copy on `lo` may serve direct server return. In IPv6, a copy cannot be told from the
-            # machine's own address.
+            # A copy on another interface, such as `lo`, may serve direct server return. In IPv6, a
+            # copy cannot be told from the machine's own address.
             if index != self._interface_indices.get(address) or ip.version == 6:
                 continue
             with contextlib.suppress(InterfaceError, OSError):
-                copies = [each for each in self._interfaces.addresses() if each.address.ip == ip]
+                copies = [
+                    assigned
+                    for assigned in self._interfaces.addresses()
+                    if assigned.address.ip == ip
+                ]
                 # Another node on this machine may hold a leased copy.
-                is_leased = any(each.is_leased for each in copies)
+                is_leased = any(assigned.is_leased for assigned in copies)
                 if not is_leased and not self._permanent.is_here_now(address):
                     self._interfaces.remove(self.addresses[address], index)
 
     def _remove(self, address: str) -> None:
+        """Remove an address from its interface, unless it has become the machine's own."""
         index = self._given.pop(address, None)
-        # The machine may have been renumbered since this member took the address.
+        # The machine may have been renumbered since this member acquired the address.
         if index is not None and not self._permanent.is_here_now(address):
             # If the interface is gone, so is the address.
             with contextlib.suppress(InterfaceError):
@@ -592,13 +701,15 @@ class FloatingAddresses:
             if self.addresses:
                 async with trio.open_nursery() as nursery:
                     if self._inherited:
+                        # Inherited addresses have to be renewed even before this process serves.
                         nursery.start_soon(run_once, _PART, self._wait_for_clients, UPGRADE_S_MAX)
                     else:
                         await run_once(_PART, self._wait_for_clients, KERNEL_S)
                     await keep_running(_PART, self._hold, nursery)
                     nursery.cancel_scope.cancel()
         finally:
-            # If this process ends before it has served, the previous one resumes.
+            # Leave the addresses in place for the other process of an upgrade: the next one, or the
+            # previous one, which resumes if this process ends before it has served.
             if not self._is_resting and not self._inherited:
                 with Contained(_PART):
                     self.give_up()
@@ -607,7 +718,7 @@ class FloatingAddresses:
             self._interfaces.close()
 
     def close(self) -> None:
-        """Stop granting leases, and leave them to the next process of this voter."""
+        """Save the leases that this voter has granted for its next process, at a normal end."""
         self._will.leave(self._lender.snapshot(self._now()))
 
     async def _hold(self, nursery: trio.Nursery) -> None:
@@ -618,6 +729,8 @@ class FloatingAddresses:
                 self._start_move(step, nursery)
             if stranded := self._take_stranded(self._holder.holders(self._now())):
                 nursery.start_soon(run_once, _PART, self._clients.close_stranded, stranded)
+
+            # Probe for the addresses that lack a majority, in one task for each interface.
             for index in {self._interface_indices[address] for address in step.probed}:
                 probed = [
                     address for address in step.probed if self._interface_indices[address] == index
@@ -625,12 +738,15 @@ class FloatingAddresses:
                 nursery.start_soon(run_once, _PART, self._probe, probed, index, step.request.number)
             if self._is_calm():
                 nursery.start_soon(run_once, _PART, self._look_around)
+
+            # During an upgrade, renew more often, so that the addresses outlast the handover.
             self._is_free = trio.Event()
-            is_upgrading = self._is_handing_over or self._inherited
-            with trio.move_on_after(SEEK_S if is_upgrading else self._holder.next_in_s):
+            renews_often = self._is_handing_over or self._inherited
+            with trio.move_on_after(SEEK_S if renews_often else self._holder.next_in_s):
                 await self._is_free.wait()
 
     def _start_move(self, step: Step, nursery: trio.Nursery) -> None:
+        """Start to move addresses to a healthier member, or one with fewer, if `step` says so."""
         if self._moving.locked() or self._is_handing_over:
             return
         if step.for_fitter:
@@ -639,17 +755,24 @@ class FloatingAddresses:
         elif step.surplus:
             nursery.start_soon(run_once, _PART, self._rebalance, step.surplus)
 
-    def _take_stranded(self, taken: Iterable[str]) -> set[str]:
-        """Return, once, the former addresses of this member that are among those `taken` now."""
+    def _take_stranded(self, held_addresses: Iterable[str]) -> set[str]:
+        """Return the addresses that may still have connections here, but are now held elsewhere.
+
+        `held_addresses` lists the addresses that have a holder. Each address is returned only once.
+        """
         self._used.update(self._holder.history)
+        # While an upgrade moves connections between processes, some of them might not be found.
         if self._inherited or self._is_handing_over or self._clients.are_changing_process:
             return set()
-        stranded = self._used.intersection(taken).difference(self._holder.history)
+        stranded = self._used.intersection(held_addresses).difference(self._holder.history)
         self._used -= stranded
         return stranded
 
     async def _wait_for_clients(self, timeout_s: float) -> None:
-        """Wait until this process serves; after that, it has addresses only while it does."""
+        """Wait for at most `timeout_s` until this process serves clients.
+
+        After that, inherited addresses are no exception: it holds addresses only while it serves.
+        """
         with Contained(_PART), trio.move_on_after(timeout_s):
             while not self._may_serve():  # noqa: ASYNC110 - it depends on many things
                 await trio.sleep(READY_POLL_S)
@@ -661,7 +784,7 @@ class FloatingAddresses:
             self._is_free.set()
 
     async def prepare_rest(self) -> None:
-        """Renew the addresses often, so that they last until the next process asks.
+        """Prepare an upgrade: renew often, so that the leases last until the next process starts.
 
         A move that clients have noticed, or that an operator has ordered, is completed first. Any
         other move is left to the next process.
@@ -683,14 +806,14 @@ class FloatingAddresses:
             self._step(may_serve=False)
 
     async def cut_and_give_up(self) -> None:
-        """Release the addresses that `stay_away` had no time for, after cutting their clients."""
-        if here := [*self._holder.history]:
-            with self._clients.newcomers_waiting(here):
-                await self._clients.cut(here)
+        """Disconnect clients, and release the addresses that `stay_away` had no time to drain."""
+        if held := [*self._holder.history]:
+            with self._clients.newcomers_waiting(held):
+                await self._clients.cut(held)
                 self.give_up()
 
     async def stay_away(self) -> None:
-        """Release the addresses of this member once their clients have gone."""
+        """Drain and release this member's addresses, and hold none until `come_back`."""
         await self._hand_over(self._holder.history, _AWAY, for_good=True)
 
     @property
@@ -722,40 +845,54 @@ class FloatingAddresses:
     async def _drain_and_release(
         self, addresses: Collection[str], reason: str, *, for_good: bool
     ) -> None:
-        """Wait for long requests, drain the clients, cut the remaining ones, and release.
+        """Wait for long requests, drain the clients, disconnect the rest, and release `addresses`.
 
-        With `for_good`, this member holds no addresses until `come_back`. Otherwise the move may
-        be called off, if it is no longer due or an upgrade begins.
+        With `for_good`, this member holds no addresses until `come_back`. Otherwise the move may be
+        called off, if it is no longer due or an upgrade begins.
         """
 
         def still_due(among: Collection[str]) -> list[str]:
             held = [address for address in among if address in self._holder.history]
             return [address for address in held if for_good or address in self._due]
 
-        here = still_due(addresses)
-        if here and for_good:  # An upgrade must not shorten this wait, as the cut would follow.
-            await self._clients.wait_for_long_requests(here)
-        elif here and not self._is_handing_over:
+        # First let long requests finish, which clients do not notice.
+        moving = still_due(addresses)
+        if moving and for_good:
+            # An upgrade must not shorten this wait, as the clients would then be disconnected.
+            await self._clients.wait_for_long_requests(moving)
+        elif moving and not self._is_handing_over:
             with trio.CancelScope() as self._long_wait:
-                await self._clients.wait_for_long_requests(here)
+                await self._clients.wait_for_long_requests(moving)
         if self._is_handing_over and not for_good:
-            return
-        here = still_due(addresses)
-        receivers = {address: self._takers(address) for address in here}
-        async with self._clients.drained(here) if here else contextlib.nullcontext():
-            if not for_good:  # Clients have left by now, so only a lost receiver ends the move.
-                here = [it for it in here if it in self._due or receivers[it] <= self._takers(it)]
-            if here:
-                await run_once("draining", self._clients.cut, here)
+            return  # The move is left to the next process.
+
+        # Then give the clients a few seconds to leave, while new connections wait.
+        moving = still_due(addresses)
+        candidates_before = {address: self._takers(address) for address in moving}
+        async with self._clients.drained(moving) if moving else contextlib.nullcontext():
+            if not for_good:
+                # The clients have left by now. So complete even a move that is no longer due,
+                # unless one of the members that could take the address has dropped out.
+                moving = [
+                    address
+                    for address in moving
+                    if address in self._due or candidates_before[address] <= self._takers(address)
+                ]
+            if moving:
+                await run_once("draining", self._clients.cut, moving)
             self._is_away |= for_good
-            self._release([address for address in here if address in self._holder.history], reason)
+            self._release(
+                [address for address in moving if address in self._holder.history], reason
+            )
+
+            # Take a step at once, so that the other members learn of the release.
             if self.addresses and not self._is_resting:
                 self._step(may_serve=self._may_serve())
 
     def _takers(self, address: str) -> set[NodeName]:
-        """Return the other members that could hold an address, and are fit for that."""
-        given_up = self._mesh.fitness.given_up
-        return {name for name in self.able(address) if Duty.ADDRESS not in given_up(name)}
+        """Return the other members that could hold an address, and are not too sick for that."""
+        duties_given_up = self._mesh.fitness.given_up
+        return {name for name in self.able(address) if Duty.ADDRESS not in duties_given_up(name)}
 
     def _release(self, addresses: Collection[str], reason: str) -> None:
         for address in addresses:
@@ -764,54 +901,70 @@ class FloatingAddresses:
         self._holder.release(addresses, self._now())
 
     def _able(self, *, may_serve: bool) -> Collection[str]:
-        """Return the addresses that this member could hold, whether it is fit or not."""
+        """Return the addresses that this member could hold, regardless of its own health checks."""
         if self._is_away or self.lacks or self._now() < self._refused_until:
             return ()
         movable = self._interface_indices.keys() - self.permanent_at().keys()
-        if self._inherited:
+        if self._inherited:  # These are kept even before this process serves.
             return self._inherited.intersection(movable)
         return movable if may_serve else ()
 
     def _step(self, *, may_serve: bool) -> Step:
-        """Report the addresses of this member, and request leases for them."""
+        """Decide which addresses to hold, report them to all members, and request their leases."""
         now = self._now()
         if now >= self._interfaces_at + INTERFACES_POLL_S:
             self._find_interfaces(now)
-        able = self._able(may_serve=may_serve)
+
+        # Collect what the decision depends on.
+        holdable = self._able(may_serve=may_serve)
         voters = self._voters()
-        alive = [m.name for m in self._mesh.members() if m.state is MemberState.ALIVE]
+        alive = [
+            member.name for member in self._mesh.members() if member.state is MemberState.ALIVE
+        ]
         unfit = {name for name in alive if Duty.ADDRESS in self._mesh.fitness.given_up(name)}
         self._sites.review(voters.names, now, is_joining=bool(self._inherited))
         slow = self._mesh.fitness.strained()
         site = self._sites.site
         step = self._holder.step(
-            now, able=able, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
+            now, able=holdable, alive=alive, voters=voters, unfit=unfit, slow=slow, site=site
         )
         self._due = (*step.surplus, *step.for_fitter)
+
+        # Addresses have to leave the interfaces before the request reports them as released.
         for address in step.given_up:
             self._remove(address)
-            if address in able:
+            if address in holdable:
                 self._released[address] = "another node took it during a partition"
         self._remove_lost_copies(now)
         for address in self._announcing.keys() - self._holder.history.keys():
             del self._announcing[address]
             reason = self._why_given_up(address, may_serve=may_serve)
             _log.info("this node released a floating address", address=address, reason=reason)
+
         self._warnings.forget_all_but(step.probed)
+        # Addresses that are being probed wait for the result; see `_announce_alone`.
         self._announce_again(now, self._announcing.keys() - {*step.probed})
-        if not self._inherited:  # If an upgrade fails, the previous process needs the addresses.
+
+        # Prepare no clean-up of inherited addresses: if the upgrade fails, the previous process
+        # needs them.
+        if not self._inherited:
             self._request = step.request
         self._prepare_cleanup()
-        # Releases up to 0.8.0 leave an address alone only while another member names it as held.
+
+        # Report this machine's permanent addresses as held too, because releases up to 0.8.0 leave
+        # an address alone only while another member reports that.
         request = step.request._replace(held=(*step.request.held, *self._permanent.here))
         self._mesh.best_effort.post(ADDRESSES, request)
         self._announce_history()
+
+        # If this member grants leases, it answers its own request as well.
         if self._mesh.name in voters.names or site.rivals:
             leased = self._lease(request, voters, now)
             self.receive_answer(self._mesh.name, LeaseReply(step.request.number, leased))
         return step
 
     def _why_given_up(self, address: str, *, may_serve: bool) -> str:
+        """Return why this member no longer holds `address`, for the log."""
         if self._is_away:
             return _AWAY
         if reason := self.why_not(address):
@@ -821,14 +974,22 @@ class FloatingAddresses:
         return self._released.pop(address, "most voters do not answer")
 
     def _prepare_cleanup(self) -> None:
-        """Prepare the clean-up, with a farewell to all members, in case this process is killed."""
+        """Arrange for the addresses and their leases to be released if this process is killed."""
         request = self._request
         if request is not None:
-            named = [a for a in (*request.held, *request.sought) if a in self._interface_indices]
-            farewell = request._replace(number=request.number + 1, held=(), sought=(), able=())
+            requested = [
+                ip for ip in (*request.held, *request.sought) if ip in self._interface_indices
+            ]
+            # A later request that lists no addresses releases all leases.
+            release_request = request._replace(
+                number=request.number + 1, held=(), sought=(), able=()
+            )
             self._will.write(
-                [(self.addresses[address], self._interface_indices[address]) for address in named],
-                farewell,
+                [
+                    (self.addresses[address], self._interface_indices[address])
+                    for address in requested
+                ],
+                release_request,
                 self._lender.snapshot(self._now()),
             )
 
@@ -837,35 +998,50 @@ class FloatingAddresses:
         self._will.revoke()
 
     def _find_interfaces(self, now: float) -> dict[str, int]:
-        """Find the interface of each address by its network; return those left there before."""
+        """Read the interfaces, and assign each floating address to the one that is in its network.
+
+        Return the floating addresses that are on an interface already, each with that interface's
+        index. Permanent addresses of this machine are left out.
+        """
         self._interfaces_at = now
         try:
-            configured = self._interfaces.addresses() if self.addresses else []
+            own_addresses = self._interfaces.addresses() if self.addresses else []
             if self.addresses:
-                self._update_permanent(configured)
-            self._interface_indices = interfaces_for([*self.addresses.values()], configured)
-            self._probes.set_interfaces({*self._interface_indices.values()}, configured, now)
+                self._update_permanent(own_addresses)
+            self._interface_indices = interfaces_for([*self.addresses.values()], own_addresses)
+            self._probes.set_interfaces({*self._interface_indices.values()}, own_addresses, now)
         except OSError as error:
             self._refused(f"cannot read the network interfaces: {error}")
-            configured = []
+            own_addresses = []
             self._interface_indices = {}
-        self.networks = networks_of([*self.addresses.values()], configured)
-        own_networks = [each.address.network for each in self.networks.values()]
-        self._sites.add_near(
-            [a for a, it in self.addresses.items() if any(it.ip in n for n in own_networks)]
-        )
-        found = {str(each.address.ip): each.interface for each in configured}
-        movable = (address for address in self.addresses if address not in self._permanent.here)
-        return {address: found[address] for address in movable if address in found}
 
-    def _update_permanent(self, configured: Sequence[InterfaceAddress]) -> None:
-        """Remove an address that the machine no longer needs, as another member may take it now."""
-        before = self._permanent.here
-        self._permanent.update(configured)
-        freed = {*before}.difference(self._permanent.here)
-        for each in configured:
-            if (address := str(each.address.ip)) in freed:
-                self._given[address] = each.interface
+        # Tell the other members which floating addresses lie in this machine's networks.
+        self.networks = networks_of([*self.addresses.values()], own_addresses)
+        own_networks = [own.address.network for own in self.networks.values()]
+        self._sites.add_near(
+            [
+                address
+                for address, floating in self.addresses.items()
+                if any(floating.ip in network for network in own_networks)
+            ]
+        )
+
+        interface_of = {str(own.address.ip): own.interface for own in own_addresses}
+        movable = (address for address in self.addresses if address not in self._permanent.here)
+        return {address: interface_of[address] for address in movable if address in interface_of}
+
+    def _update_permanent(self, own_addresses: Sequence[InterfaceAddress]) -> None:
+        """Update which floating addresses are permanent addresses of this machine.
+
+        An address that no longer is gets removed, because another member may take it now.
+        """
+        was_permanent = self._permanent.here
+        self._permanent.update(own_addresses)
+        freed = {*was_permanent}.difference(self._permanent.here)
+        for own in own_addresses:
+            if (address := str(own.address.ip)) in freed:
+                # `_remove` only removes an address whose interface is recorded here.
+                self._given[address] = own.interface
                 self._remove(address)
 
     def announce(self, address: str) -> None:
@@ -874,23 +1050,26 @@ class FloatingAddresses:
             self._announcing[address] = self._now(), 0
 
     def _announce_alone(self, address: str, now: float) -> None:
-        """Repeatedly announce an address that this member holds without the other voter.
+        """Keep announcing an address that this member holds without the other voter's lease.
 
         The other voter may have announced it too, behind a partition, and releases it once the
         partition has healed.
         """
         if address in self._announcing:
-            since, _ = self._announcing[address]
-            if now >= since + ALONE_ANNOUNCED_S:
+            series_began_at, _ = self._announcing[address]
+            if now >= series_began_at + ALONE_ANNOUNCED_S:
                 self._announcing[address] = now, 0
             self._announce_again(now, (address,))
 
     def _announce_again(self, now: float, addresses: Iterable[str]) -> None:
         """Send the next ARP or NDP announcement of each address, if it is due."""
         for address in addresses:
-            since, times = self._announcing[address]
-            if times < len(ANNOUNCED_AFTER_S) and now >= since + ANNOUNCED_AFTER_S[times]:
-                self._announcing[address] = since, times + 1
+            series_began_at, sent_count = self._announcing[address]
+            if (
+                sent_count < len(ANNOUNCED_AFTER_S)
+                and now >= series_began_at + ANNOUNCED_AFTER_S[sent_count]
+            ):
+                self._announcing[address] = series_began_at, sent_count + 1
                 try:
                     self._neighbours.announce(
                         self.addresses[address].ip, self._interface_indices[address]

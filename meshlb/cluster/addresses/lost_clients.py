@@ -2,8 +2,9 @@
 
 When a machine dies, its idle clients get no reset, and wait for their own timeouts. So while this
 member holds an address, it reports the clients connected there to members that could take it over.
-When it takes one over, it sends each of its clients a TCP "tickle" ACK, whose reply the kernel
-answers with a reset. This is paced, as each client reconnects at once.
+When it takes an address over, it sends each former client a TCP "tickle" ACK, as CTDB does. The
+client replies with an ACK, which this machine's kernel answers with a reset. The tickles are paced,
+because each client reconnects at once.
 
 Spec: protocol/spec/addresses.md, A8 and A9.
 """
@@ -38,21 +39,24 @@ CONNECTIONS_POLL_S: Final = 1.0
 """How often this member lists connections, as long as that is cheap."""
 
 CPU_SHARE_MAX: Final = 0.01
-"""The share of one core for listing connections: with tens of thousands of them it happens less
-often. Clients that connect between the last listing and the death of the machine notice only by
-their own timeouts."""
+"""The share of one core that listing connections may take. With tens of thousands of connections,
+they are therefore listed less often. Clients that connect between the last listing and the death of
+the machine notice only by their own timeouts.
+"""
 
 BREATH_S: Final = 0.002
-"""The pause between two portions of a listing, in which other tasks run."""
+"""The pause between two batches of a listing, in which other tasks run."""
 
 TOLD_AFTER_S: Final = (0.0, 1.0, 4.0)
-"""The pauses before clients are notified the first time and again: neighbours may learn late where
-the address is, and a client answers only one such segment in half a second."""
+"""The pause before each round of tickles. There are several rounds, because neighbours may learn
+late where the address is. A client answers only one such segment in half a second.
+"""
 
 PORTION: Final = 50
 PORTION_EVERY_S: Final = 0.02
-"""The pause between two portions, so that 2,500 clients are notified in a second; more would
-reconnect faster than a node accepts them."""
+"""The clients in a batch of tickles, and the pause between two batches. That notifies 2,500 clients
+a second; more would reconnect faster than a node accepts them.
+"""
 
 _log = structlog.get_logger("meshlb.addresses")
 
@@ -75,14 +79,14 @@ class LostClients:
         ] = connections_to,
         tickler: Callable[[IPv4Address | IPv6Address], AbstractContextManager[Tickler]] = Tickler,
     ) -> None:
-        """Store the dependencies; `run` starts to exchange clients.
+        """Store the dependencies; `run` starts to report this member's clients.
 
         Args:
             mesh: the mesh of this member.
             addresses: the floating addresses.
             ports: returns the ports on which this node listens.
-            connections: lists this machine's connections to some addresses and ports, in portions.
-            tickler: opens a sender of notifications from an address.
+            connections: lists this machine's connections to some addresses and ports, in batches.
+            tickler: opens a socket that sends tickle ACKs from the given address.
         """
         self._mesh = mesh
         self._addresses = addresses
@@ -96,31 +100,34 @@ class LostClients:
         changes."""
         self._nursery: trio.Nursery | None = None
         self._telling: dict[str, trio.CancelScope] = {}
+        """The cancel scope of the task that notifies the former clients of each address."""
         self._turn = trio.Lock()
+        """Makes the tasks of all addresses share one rate of tickles."""
         self._fault = ""
         self.told = 0
         addresses.on_taken = self.taken
         mesh.broadcasts.handle(CLIENTS, self._receive)
         mesh.best_effort.watch(opened=self.opened)
 
-    def _receive(self, sender: NodeName, told: ClientReport) -> None:
-        self._others.receive(sender, told, trio.current_time())
+    def _receive(self, sender: NodeName, report: ClientReport) -> None:
+        self._others.receive(sender, report, trio.current_time())
 
     def opened(self, peer: NodeName) -> None:
-        """Send `peer` all clients again, as it may have missed some."""
+        """Send `peer` the full client lists in the next update, as it may have missed changes."""
         for informed in self._informed.values():
             informed.discard(peer)
 
     @property
     def known(self) -> int:
-        """The approximate number of clients of other members that this one would notify."""
+        """The approximate number of other members' clients that this one could notify."""
         return self._others.count
 
     def taken(self, address: str) -> None:
         """Notify the clients of an address that this member has taken over."""
         self._informed.pop(address, None)
         if address in self._telling:
-            self._telling.pop(address).cancel()  # The address was lost in between.
+            # The address was lost and taken again, so start again with the current clients.
+            self._telling.pop(address).cancel()
         clients = self._others.at(address)
         if clients and self._nursery is not None:
             self._nursery.start_soon(
@@ -137,8 +144,8 @@ class LostClients:
     async def _keep_listing(self) -> None:
         while True:
             self._others.sweep(self._addresses.holders(), trio.current_time())
-            spent_s = await self._update()
-            await trio.sleep(max(CONNECTIONS_POLL_S, spent_s / CPU_SHARE_MAX))
+            cpu_s = await self._update()
+            await trio.sleep(max(CONNECTIONS_POLL_S, cpu_s / CPU_SHARE_MAX))
 
     def _held(self) -> list[str]:
         holders = self._addresses.holders()
@@ -147,43 +154,45 @@ class LostClients:
     async def _update(self) -> float:
         """Report changed connections to others; return the CPU time used to list them, in s."""
         held = self._held()
-        lost = [address for address in self._informed if address not in held]
-        self._own.forget(lost)
-        for address in lost:
+        lost_addresses = [address for address in self._informed if address not in held]
+        self._own.forget(lost_addresses)
+        for address in lost_addresses:
             del self._informed[address]
         if not held:
             return 0.0
+
         self._own.begin()
         try:
-            spent_s = await self._list(held, self._own.see)
+            cpu_s = await self._list(held, self._own.see)
         except OSError as error:
             self._complain(error)
             return 0.0
         changes = self._own.end()
-        # The clients of an address that has just moved are gone here, but its next holder needs
-        # them.
+        # Skip an address that has moved during the listing. Its connections are gone here, but
+        # reporting that would make its next holder forget the clients that it has to notify.
         for address in set(held).intersection(self._held()):
             self._tell_members(address, changes)
-        return spent_s
+        return cpu_s
 
     async def _list(
-        self, addresses: Iterable[str], see: Callable[[frozenset[bytes]], None]
+        self, addresses: Iterable[str], on_batch: Callable[[frozenset[bytes]], None]
     ) -> float:
-        """Pass all connections to some addresses to `see`; return the CPU time used, in seconds.
+        """Pass the connections to `addresses` to `on_batch`; return the CPU time used, in seconds.
 
         Raises:
             OSError: the kernel does not list them.
         """
-        spent_s = 0.0
-        begun = time.thread_time()
-        for portion in self._connections([*map(ip_address, addresses)], self._ports()):
-            see(portion)
-            spent_s += time.thread_time() - begun
+        cpu_s = 0.0
+        cpu_at_start = time.thread_time()
+        for batch in self._connections([*map(ip_address, addresses)], self._ports()):
+            on_batch(batch)
+            cpu_s += time.thread_time() - cpu_at_start
             await trio.sleep(BREATH_S)
-            begun = time.thread_time()
-        return spent_s + time.thread_time() - begun
+            cpu_at_start = time.thread_time()
+        return cpu_s + time.thread_time() - cpu_at_start
 
     def _complain(self, error: OSError) -> None:
+        """Log `error`, unless it is the same as the previous one."""
         if str(error) != self._fault:
             self._fault = str(error)
             _log.warning(
@@ -193,56 +202,68 @@ class LostClients:
             )
 
     def _tell_members(self, address: str, changes: ClientReportChanges) -> None:
-        able = {*self._addresses.able(address)}
+        """Report the clients of `address` to the members that could take it over.
+
+        Members that already have the list get only the `changes`; the others get all clients.
+        """
+        candidates = {*self._addresses.able(address)}
         informed = self._informed.get(address, set())
-        self._informed[address] = able
-        news = pages(address, changes)
-        for name in able & informed if news else ():
-            self._mesh.best_effort.post(CLIENTS, *news, to=name)
-        if able - informed:
-            everything = pages(
+        self._informed[address] = candidates
+
+        change_pages = pages(address, changes)
+        if change_pages:
+            for name in candidates & informed:
+                self._mesh.best_effort.post(CLIENTS, *change_pages, to=name)
+
+        if candidates - informed:
+            snapshot_pages = pages(
                 address, ClientReportChanges(self._own.reported, ()), is_snapshot=True
             )
-            for name in able - informed:
-                self._mesh.best_effort.post(CLIENTS, *everything, to=name)
+            for name in candidates - informed:
+                self._mesh.best_effort.post(CLIENTS, *snapshot_pages, to=name)
 
     async def _tell_clients(self, address: str, clients: set[bytes]) -> None:
-        """Notify the clients that were connected to another machine."""
-        is_told = False
+        """Tickle the clients of the address's previous holder, in several rounds."""
+        has_notified = False
         with trio.CancelScope() as self._telling[address]:
-            for number, pause_s in enumerate(TOLD_AFTER_S):
+            for attempt, pause_s in enumerate(TOLD_AFTER_S):
                 await trio.sleep(pause_s)
                 if address not in self._held():
-                    return  # If the address returns, they are notified then.
+                    return  # If the address comes back here, its clients are notified then.
                 try:
-                    count = await self._tell_once(address, clients, sequence=number * 0x5555_5555)
+                    # A client ignores a tickle whose sequence number happens to be plausible. So
+                    # each attempt moves on by a third of the 32-bit range.
+                    count = await self._tell_once(address, clients, sequence=attempt * 0x5555_5555)
                 except OSError as error:
                     self._complain(error)
                     continue
-                if not is_told:
-                    is_told = True
+                if not has_notified:
+                    has_notified = True
                     self.told += count
                     _log.info(
                         "prompted the clients of a failed node's floating address to reconnect",
                         address=address,
                         clients=count,
                     )
-            if is_told:
+            if has_notified:
                 self._others.forget(address)
 
     async def _tell_once(self, address: str, clients: set[bytes], *, sequence: int) -> int:
-        """Notify all clients whose connections this machine does not have; return their number.
+        """Tickle those `clients` that have no connection at this machine; return their number.
 
         Raises:
             OSError: the kernel does not list connections, or does not send packets.
         """
-        here = set[bytes]()
+        local_connections = set[bytes]()
         ip = ip_address(address)
-        await self._list([address], here.update)
-        lost = [*clients.difference([each[len(ip.packed) :] for each in here])]
+        await self._list([address], local_connections.update)
+        # A listed connection begins with the local IP address, which the items of `clients` lack.
+        lost_clients = [
+            *clients.difference([connection[len(ip.packed) :] for connection in local_connections])
+        ]
         with self._tickler(ip) as tickler:
-            for start in range(0, len(lost), PORTION):
+            for start in range(0, len(lost_clients), PORTION):
                 async with self._turn:
-                    tickler.tickle(lost[start : start + PORTION], sequence=sequence)
+                    tickler.tickle(lost_clients[start : start + PORTION], sequence=sequence)
                     await trio.sleep(PORTION_EVERY_S)
-        return len(lost)
+        return len(lost_clients)

@@ -1,9 +1,9 @@
 """Probes the local network by ARP or NDP to find out whether a floating address is free.
 
-If one of two voters is silent, no majority can lease an address. The other voter then asks who has
-it. But silence proves nothing if its own cable is cut. So it also probes known *neighbours*, such
-as the gateway; the silence is *unproven* unless their replies show that an answer could have
-arrived.
+If one of two voters is silent, no majority can lease an address. The other voter then asks the
+network who has it, and may take it if nobody answers. But silence proves nothing if its own cable
+is cut. So it also probes neighbours that it knows, such as the gateway. The silence counts as proof
+only if their replies show that an answer could have arrived; otherwise it is called unproven.
 
 Spec: protocol/spec/addresses.md, A11 and A14.
 """
@@ -23,7 +23,7 @@ from meshlb.net.addresses.neighbours import NeighbourMachine, Neighbours
 from meshlb.net.sockets.tcp import describe
 
 CANDIDATES_S: Final = 2.0
-"""How long the list of neighbours to ask is used: the kernel may know many."""
+"""How long the kernel's list of gateways and neighbours is cached, as it may be long."""
 
 HOLDERS_MAX: Final = 2
 """How many floating addresses of other members are probed while the other voter is reachable. Each
@@ -32,34 +32,40 @@ answer shows behind which port of a bridge the holder is."""
 
 UNPROVEN_S: Final = 2.0
 """How long the silence about an address may stay unproven before a warning is logged. A starting
-node hears the other members sooner than that."""
+node hears from the other members sooner than that.
+"""
 
 _log = structlog.get_logger("meshlb.addresses")
 
 
 class ProbeReply(NamedTuple):
-    """The outcome of asking about a floating address."""
+    """The result of a probe for a floating address."""
 
     other: NeighbourMachine | None = None
-    """Another machine that has the address, or is asking for it too."""
+    """Another machine that has the address, or is probing for it too; None if nobody answered."""
     error: str = ""
-    """Why neighbours could not be asked."""
+    """Why the probe could not be sent; empty if it was."""
     why_unproven: str = ""
-    """Why no answer could have arrived; empty if a known neighbour has answered."""
+    """Why a silence proves nothing; empty if a known neighbour has answered, so that it does."""
 
 
 class _Interface:
+    """What is known about the neighbours on one network interface."""
+
     def __init__(self, own: IPv4Address | None, now: float) -> None:
         self.own = own
         """This machine's own IPv4 address on the interface; never a floating one."""
         self.neighbourhood = Neighbourhood(now)
+        """Remembers which neighbours usually answer, and judges whether a silence is proven."""
         self.gateways: tuple[str, ...] = ()
         self.heard: tuple[str, ...] = ()
+        """The neighbours' IP addresses in the kernel's table."""
         self.found_at = -CANDIDATES_S
+        """When `gateways` and `heard` were last read from the kernel."""
 
 
 class NeighbourProbes:
-    """The neighbours on the interfaces of this member."""
+    """Sends the probes, and remembers the neighbours on each of this member's interfaces."""
 
     def __init__(
         self, interfaces: Interfaces, neighbours: Neighbours, floating: Iterable[str]
@@ -68,7 +74,7 @@ class NeighbourProbes:
 
         Args:
             interfaces: the network interfaces of this machine.
-            neighbours: asks the machines on these interfaces.
+            neighbours: sends ARP and NDP packets on these interfaces.
             floating: the floating addresses of the cluster.
         """
         self._interfaces = interfaces
@@ -77,44 +83,50 @@ class NeighbourProbes:
         self._at: dict[int, _Interface] = {}
 
     def set_interfaces(
-        self, used: Collection[int], there: Sequence[InterfaceAddress], now: float
+        self, indices: Collection[int], own_addresses: Sequence[InterfaceAddress], now: float
     ) -> None:
-        """Store the interfaces that floating addresses belong to, and an own address of each."""
-        own: dict[int, IPv4Address] = {}
-        for each in there:
-            ip = each.address.ip
-            if isinstance(ip, IPv4Address) and str(ip) not in self._floating:
-                own.setdefault(each.interface, ip)
-        self._at = {index: self._at.get(index) or _Interface(None, now) for index in used}
-        for index, interface in self._at.items():
-            interface.own = own.get(index)
+        """Set the interfaces to probe on, and choose a source IPv4 address for each.
 
-    async def look_around(self, index: int, others: Collection[str], now: float) -> None:
+        `indices` identifies the interfaces that floating addresses belong to. `own_addresses` has
+        all addresses that this machine has now.
+        """
+        source_ips: dict[int, IPv4Address] = {}
+        for own_address in own_addresses:
+            ip = own_address.address.ip
+            if isinstance(ip, IPv4Address) and str(ip) not in self._floating:
+                source_ips.setdefault(own_address.interface, ip)
+        self._at = {index: self._at.get(index) or _Interface(None, now) for index in indices}
+        for index, interface in self._at.items():
+            interface.own = source_ips.get(index)
+
+    async def look_around(self, index: int, peer_ips: Collection[str], now: float) -> None:
         """Record which neighbours answer while the other voter is reachable, for comparison later.
 
         Args:
-            index: the interface.
-            others: addresses of the other voter's machine, floating ones included.
-            now: the time.
+            index: the index of the interface.
+            peer_ips: the IP addresses of the other voter's machine, floating ones included.
 
         Raises:
             OSError: the interface is being removed.
         """
         interface = self._at[index]
-        for ip in map(ip_address, others):
-            if isinstance(ip, IPv6Address) and str(ip) in self._floating:
-                self._neighbours.listen(ip, index)
-        held = [each for each in others if each in self._floating]
-        asked = [each for each in others if each not in self._floating] + held[:HOLDERS_MAX]
-        answers = await self._answers(index, interface, asked, now)
-        interface.neighbourhood.note_calm(answers, others=others, gateways=interface.gateways)
+        # With IPv6, the machines that look for an address are only heard after subscribing to it.
+        for peer_ip in map(ip_address, peer_ips):
+            if isinstance(peer_ip, IPv6Address) and str(peer_ip) in self._floating:
+                self._neighbours.listen(peer_ip, index)
+
+        floating_ips = [ip for ip in peer_ips if ip in self._floating]
+        fixed_ips = [ip for ip in peer_ips if ip not in self._floating]
+        targets = fixed_ips + floating_ips[:HOLDERS_MAX]
+        answers = await self._answers(index, interface, targets, now)
+        interface.neighbourhood.note_calm(answers, others=peer_ips, gateways=interface.gateways)
 
     async def ask(
         self, addresses: Collection[str], index: int, others: Collection[str], now: float
     ) -> dict[str, ProbeReply]:
-        """Ask the neighbours on an interface who has each of these floating addresses.
+        """Probe for these floating addresses on the interface `index`; return each one's result.
 
-        `others` are addresses of the other voter's machine, floating ones included.
+        `others` are the IP addresses of the other voter's machine, floating ones included.
         """
         interface = self._at[index]
         replies = dict[str, ProbeReply]()
@@ -122,71 +134,82 @@ class NeighbourProbes:
 
         async def ask_one(address: str) -> None:
             try:
-                other = await self._neighbours.other_with(ip_address(address), index, SILENCE_S)
-                replies[address] = ProbeReply(other)
+                other_machine = await self._neighbours.other_with(
+                    ip_address(address), index, SILENCE_S
+                )
+                replies[address] = ProbeReply(other_machine)
             except OSError as error:
                 replies[address] = ProbeReply(error=describe(error))
 
         async with trio.open_nursery() as nursery:
             for address in addresses:
                 nursery.start_soon(ask_one, address)
+            # Meanwhile probe known neighbours, to see whether any answer can reach this machine.
             try:
-                known = [each for each in others if each not in self._floating]
-                answers = await self._answers(index, interface, known, now)
+                fixed_ips = [ip for ip in others if ip not in self._floating]
+                answers = await self._answers(index, interface, fixed_ips, now)
                 why_unproven = interface.neighbourhood.why_unproven(
                     answers, others=others, gateways=interface.gateways, now=now
                 )
             except OSError as error:
                 why_unproven = describe(error)
-        return {a: reply._replace(why_unproven=why_unproven) for a, reply in replies.items()}
+        return {
+            floating_ip: reply._replace(why_unproven=why_unproven)
+            for floating_ip, reply in replies.items()
+        }
 
     async def _answers(
-        self, index: int, interface: _Interface, others: Iterable[str], now: float
+        self, index: int, interface: _Interface, peer_ips: Iterable[str], now: float
     ) -> dict[str, Answer]:
+        """Probe the neighbours that can prove a silence; return their answers by IP address."""
         if now >= interface.found_at + CANDIDATES_S:
             interface.found_at = now
             interface.gateways = tuple(self._interfaces.gateways(index))
             interface.heard = tuple(self._interfaces.neighbours(index))
-        heard = (*self._neighbours.heard(index), *interface.heard)
-        others = tuple(others)
+
+        seen_ips = (*self._neighbours.heard(index), *interface.heard)
+        peer_ips = tuple(peer_ips)
         chosen = interface.neighbourhood.to_ask(
-            others=others,
+            others=peer_ips,
             gateways=interface.gateways,
-            heard=[each for each in heard if each not in self._floating],
+            heard=[ip for ip in seen_ips if ip not in self._floating],
         )
-        asked = [each for each in chosen if each in others or each not in self._floating]
-        found = await self._neighbours.answering(asked, index, interface.own, SILENCE_S)
-        return {host: self._located(index, machine) for host, machine in found.items()}
+        targets = [ip for ip in chosen if ip in peer_ips or ip not in self._floating]
+        mac_by_ip = await self._neighbours.answering(targets, index, interface.own, SILENCE_S)
+        return {host: self._located(index, mac) for host, mac in mac_by_ip.items()}
 
     def _located(self, index: int, hardware_address: str) -> Answer:
+        """Return a neighbour's answer, with the bridge port that it is behind, if that is known."""
         port = self._interfaces.bridge_port(index, hardware_address)
         return Answer(hardware_address) if port is None else Answer(hardware_address, *port)
 
 
 class TakeoverWarnings:
-    """Explains to operators why this member does not take addresses.
+    """Explains to operators why this member does not take over floating addresses.
 
     Attributes:
-        reasons: why the last silence about each address proved nothing, or what was heard instead.
+        reasons: for each address, why its last probe did not prove it free; empty if it did.
     """
 
     def __init__(self) -> None:
         self.reasons: dict[str, str] = {}
         self._unproven_since: dict[str, float] = {}
+        """Since when each address's silence has been unproven; infinity once that was logged."""
 
     def note(self, address: str, reply: ProbeReply, now: float, *, is_here: bool) -> None:
-        """Store the reason, and log it once if no answer could have arrived for a while.
+        """Store the reason from a probe, and warn once if the silence stays unproven for a while.
 
-        `is_here` says whether this member has the address.
+        `is_here` says whether this member holds the address.
         """
         self.reasons[address] = reply.error or reply.why_unproven
         if reply.other is not None:
-            other = reply.other.hardware_address
-            self.reasons[address] = f"another machine holds it or is claiming it: {other}"
+            other_mac = reply.other.hardware_address
+            self.reasons[address] = f"another machine holds it or is claiming it: {other_mac}"
+
         if reply.other is not None or not reply.why_unproven:
             self._unproven_since.pop(address, None)
         elif now >= self._unproven_since.setdefault(address, now) + UNPROVEN_S:
-            self._unproven_since[address] = math.inf
+            self._unproven_since[address] = math.inf  # Do not log it again.
             if is_here:
                 _log.warning(
                     "a floating address of this node may be unreachable for clients",
@@ -201,5 +224,9 @@ class TakeoverWarnings:
                 )
 
     def forget_all_but(self, addresses: Collection[str]) -> None:
-        """Forget all addresses except these, as neighbours are no longer asked about the others."""
-        self._unproven_since = {a: t for a, t in self._unproven_since.items() if a in addresses}
+        """Reset the warnings of all addresses except these, as the others are no longer probed."""
+        self._unproven_since = {
+            address: since
+            for address, since in self._unproven_since.items()
+            if address in addresses
+        }

@@ -1,9 +1,10 @@
 """Keeps all members away from a floating address that is the permanent address of a machine.
 
-Suppose 10.0.0.2 is listed by mistake, and is the only address of B's machine in its network. B must
-not remove it, and A must not take it, even while B's node is stopped. So B reports its permanent
-addresses (see `permanent_among`), and A saves those that it lists. B reports unlisted addresses
-too, because A may get the wrong list first.
+Suppose 10.0.0.2 is configured as floating by mistake, and is the only address of B's machine in its
+network. B must not remove it, and A must not take it, even while B's node is stopped. So B reports
+its permanent addresses (see `permanent_among`), and A saves those that its configuration lists as
+floating. B also reports addresses that it does not list, because A may get the wrong configuration
+first.
 
 Spec: protocol/spec/addresses.md, A33 and A34.
 """
@@ -41,11 +42,12 @@ UNLISTED_MAX: Final = 64
 newest interfaces, which usually belong to containers."""
 
 FRESH_S: Final = 2.0
-"""How long a reading of the interfaces is used for the streams that open."""
+"""How long one reading of the interfaces is reused for the reports on new streams."""
 
 ABSENT_S_MAX: Final = 120.0
-"""How long an address stays permanent while its machine lacks it, as before DHCP has answered. It
-may have been removed so that it can float, so the wait must end."""
+"""How long an address still counts as permanent while its machine lacks it, for example until DHCP
+has answered. The wait has to end, because the address may have been removed so that it can float.
+"""
 
 _SAVED: Final = PayloadCodec(dict[NodeName, tuple[str, ...]])
 
@@ -53,7 +55,7 @@ _log = structlog.get_logger("meshlb.addresses")
 
 
 class PermanentAddresses:
-    """Exchanges and saves the reports.
+    """Exchanges and saves which floating addresses are permanent addresses of which machine.
 
     Attributes:
         here: the floating addresses that are permanent addresses of this machine, even if it
@@ -71,16 +73,20 @@ class PermanentAddresses:
         self._mesh = mesh
         self._floating = floating
         self._interfaces = interfaces
-        self._listed = frozenset(str(each.ip) for each in floating)
+        self._listed = frozenset(str(address.ip) for address in floating)
+        """The floating addresses in this node's configuration, as text."""
         self.here: tuple[str, ...] = ()
         self._report: tuple[str, ...] = ()
+        """The permanent addresses that this member reports, floating or not."""
         self._own_until: dict[str, float] = {}
-        """Until when each address stays in `here` if it is absent. The addresses are saved."""
+        """The addresses in `here`, each with the time until which it stays there if the machine
+        lacks it. The addresses are saved to disk, but not the times.
+        """
         self._read_at = -math.inf
         self._has_greeted = False
         """Whether any stream has opened; before that, the mesh may not be running."""
         self._elsewhere: dict[NodeName, tuple[str, ...]] = {}
-        """The floating addresses that each other member has reported; no value is empty."""
+        """The floating addresses that each other member has reported as permanent; never empty."""
         remedy = "no action is needed: the other members report again"
         self._file = ClusterFile(
             folder,
@@ -96,78 +102,102 @@ class PermanentAddresses:
 
     def owners(self) -> dict[str, NodeName]:
         """Map each floating address that must not move to the member whose machine has it."""
-        others = {address: name for name, each in self._elsewhere.items() for address in each}
-        return others | dict.fromkeys(self.here, self._mesh.name)
-
-    def update(self, there: Sequence[InterfaceAddress]) -> None:
-        """Find the permanent addresses among all that the machine has now, and report changes."""
-        self._read_at = trio.current_time()
-        before = self._own_until
-        present = permanent_among(self._floating, there)
-        # While its link is down, a stale address on another dead link looks like a replacement.
-        unplugged = {
-            str(each.address.ip) for each in there if not (each.is_connected or each.is_leased)
+        peer_owners = {
+            address: name for name, addresses in self._elsewhere.items() for address in addresses
         }
-        present += sorted(unplugged & before.keys())
+        return peer_owners | dict.fromkeys(self.here, self._mesh.name)
+
+    def update(self, own_addresses: Sequence[InterfaceAddress]) -> None:
+        """Find the permanent ones among all of the machine's addresses, and report changes."""
+        self._read_at = trio.current_time()
+        previous = self._own_until
+        present = permanent_among(self._floating, own_addresses)
+        # A permanent address whose link is down stays permanent. Otherwise a stale address on
+        # another dead link would look like its replacement.
+        unplugged = {
+            str(own.address.ip) for own in own_addresses if not (own.is_connected or own.is_leased)
+        }
+        present += sorted(unplugged & previous.keys())
+
+        # An address that has vanished stays permanent for a while, unless it was replaced.
         self._own_until = dict.fromkeys(present, self._read_at + ABSENT_S_MAX)
-        for address, until in before.items():
+        for address, deadline in previous.items():
             if (
                 address not in present
-                and self._read_at < until
-                and self._may_return(address, there)
+                and self._read_at < deadline
+                and self._may_return(address, own_addresses)
             ):
-                self._own_until[address] = until
+                self._own_until[address] = deadline
         self.here = tuple(sorted(self._own_until))
-        if before.keys() != self._own_until.keys():
+        if previous.keys() != self._own_until.keys():
             self._save()
-        report = (*self.here, *self._unlisted(there))
+
+        report = (*self.here, *self._unlisted(own_addresses))
         if report != self._report and self._has_greeted:
             self._mesh.best_effort.post(PERMANENT, report)
         self._report = report
 
     def is_here_now(self, address: str) -> bool:
-        """Read the interfaces, and return whether `address` is permanent; or raise `OSError`."""
+        """Read the interfaces again; return whether `address` is permanent, or raise `OSError`."""
         return address in permanent_among(self._floating, self._interfaces.addresses())
 
-    def _may_return(self, address: str, there: Sequence[InterfaceAddress]) -> bool:
-        """Return whether the machine has neither `address` nor another one in its network."""
-        listed = next(each for each in self._floating if str(each.ip) == address)
-        has_prefix = listed.network.prefixlen < listed.max_prefixlen
-        # In its last second, an address from DHCP looks leased too.
-        usable = [each.address for each in there if each.is_connected and not each.is_leased]
-        if has_prefix:
-            return not any(each.ip in listed.network for each in usable)
-        return not any(listed.ip in each.network for each in usable)
+    def _may_return(self, address: str, own_addresses: Sequence[InterfaceAddress]) -> bool:
+        """Return whether the machine has neither `address` nor another one in its network.
 
-    def _unlisted(self, there: Sequence[InterfaceAddress]) -> list[str]:
+        In that case the address has not been replaced, and may come back.
+        """
+        configured = next(floating for floating in self._floating if str(floating.ip) == address)
+        has_prefix = configured.network.prefixlen < configured.max_prefixlen
+        # Leave out leased addresses, which are those that a member has added. In its last second,
+        # an address from DHCP looks leased too.
+        usable = [own.address for own in own_addresses if own.is_connected and not own.is_leased]
+        if has_prefix:
+            return not any(own.ip in configured.network for own in usable)
+        # The address is configured without a prefix, so use the networks of the machine's
+        # addresses.
+        return not any(configured.ip in own.network for own in usable)
+
+    def _unlisted(self, own_addresses: Sequence[InterfaceAddress]) -> list[str]:
+        """Return this machine's permanent addresses that are not configured as floating here."""
         me = self._mesh.members()[0]
         if me.is_witness:
-            # It is often at another site, where only the address that members reach means anything.
-            own = [each.address for each in there if str(each.address.ip) == str(me.address.host)]
-            return permanent_among([each for each in own if not each.ip.is_loopback], there)
+            # A witness is often at another site, whose private addresses mean nothing to the
+            # members. So it reports only the address at which they reach it.
+            cluster_addresses = [
+                own.address for own in own_addresses if str(own.address.ip) == str(me.address.host)
+            ]
+            return permanent_among(
+                [address for address in cluster_addresses if not address.ip.is_loopback],
+                own_addresses,
+            )
         candidates = [
-            each.address
-            for each in there
-            if each.has_network
-            and not (each.address.ip.is_loopback or each.address.ip.is_link_local)
-            and str(each.address.ip) not in self._listed
+            own.address
+            for own in own_addresses
+            if own.has_network
+            and not (own.address.ip.is_loopback or own.address.ip.is_link_local)
+            and str(own.address.ip) not in self._listed
         ]
-        return [ip for each in candidates[:UNLISTED_MAX] for ip in permanent_among([each], there)]
+        return [
+            ip
+            for address in candidates[:UNLISTED_MAX]
+            for ip in permanent_among([address], own_addresses)
+        ]
 
     def _greet(self, peer: NodeName) -> None:
+        """Send this member's report to a peer that has just connected."""
         # Nothing else calls `update` at a member without floating addresses.
         if not self._listed and trio.current_time() >= self._read_at + FRESH_S:
-            with suppress(OSError):  # A sandbox may hide them.
+            with suppress(OSError):  # A sandbox may hide the interfaces.
                 self.update(self._interfaces.addresses())
         self._has_greeted = True
         self._mesh.best_effort.post(PERMANENT, self._report, to=peer)
 
     def _receive(self, sender: NodeName, report: tuple[str, ...]) -> None:
-        listed = tuple(sorted(self._listed.intersection(report)))
-        if listed == self._elsewhere.get(sender, ()):
+        floating_ips = tuple(sorted(self._listed.intersection(report)))
+        if floating_ips == self._elsewhere.get(sender, ()):
             return
-        if listed:
-            keep_newest(self._elsewhere, sender, listed, MEMBERS_MAX)
+        if floating_ips:
+            keep_newest(self._elsewhere, sender, floating_ips, MEMBERS_MAX)
         else:
             del self._elsewhere[sender]
         self._save()
@@ -180,18 +210,22 @@ class PermanentAddresses:
             self._save()
             return
         for name, report in saved.items():
-            if listed := tuple(sorted(self._listed.intersection(report))):
-                self._elsewhere[name] = listed
+            if floating_ips := tuple(sorted(self._listed.intersection(report))):
+                self._elsewhere[name] = floating_ips
+
+        # This member's own entry is in the same file.
         has_changed = self._elsewhere != saved
         own = self._elsewhere.pop(self._mesh.name, ())
         self._own_until = dict.fromkeys(own, trio.current_time() + ABSENT_S_MAX)
-        if has_changed:  # An address that is listed again later starts afresh.
+        # Drop addresses that are no longer floating from the file, so that one which is configured
+        # again later starts afresh.
+        if has_changed:
             self._save()
 
     def _save(self) -> None:
-        complaint = "cannot save the permanent addresses of members"
+        error_message = "cannot save the permanent addresses of members"
         reports = dict(self._elsewhere)
         if self._own_until:
             reports[self._mesh.name] = tuple(sorted(self._own_until))
-        save = partial(self._file.try_to_save, reports, _log.warning, complaint)
+        save = partial(self._file.try_to_save, reports, _log.warning, error_message)
         self._mesh.disk.submit(PERMANENT_FILE, save)

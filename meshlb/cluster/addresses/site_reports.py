@@ -1,7 +1,9 @@
 """Tells the other members which floating addresses lie in this machine's networks.
 
-If there are several sites, their reports are saved, so that a node which starts during a partition
-still knows who else could have its addresses. `meshlb.core.addresses.sites` draws the conclusions.
+The members that are on an address's network form its site, such as one data centre. If there are
+several sites, their reports are saved, so that a node which starts during a partition still knows
+who else could have its addresses. `meshlb.core.addresses.sites` decides from the reports whether a
+site that is cut off may keep its addresses.
 
 Spec: protocol/spec/addresses.md, A20.
 """
@@ -33,11 +35,12 @@ _log = structlog.get_logger("meshlb.addresses")
 
 
 class SiteReports:
-    """Exchanges and saves the reports.
+    """Exchanges and saves the members' reports on which networks they are on.
 
     Attributes:
-        sites: where the other members are.
-        site: the result of the last `review`.
+        sites: which networks the other members are on.
+        site: the conditions under which this member may hold its site's addresses, as of the last
+            `review`.
     """
 
     def __init__(
@@ -46,8 +49,8 @@ class SiteReports:
         """Read the saved reports from `folder`.
 
         Args:
-            refuses: returns whether this node must refuse visitors, if it has been cut off since
-                the given time.
+            refuses: returns whether this node must refuse new clients, if it has been cut off
+                since the given time.
         """
         self._mesh = mesh
         self._refuses = refuses
@@ -57,6 +60,7 @@ class SiteReports:
             folder, SITES_FILE, NO_CLUSTER, pack=_SAVED.pack, unpack=_SAVED.unpack, remedy=remedy
         )
         self._saved: dict[NodeName, SiteReport] | None = None
+        """The reports as they were last saved; None if the file could not be read."""
         try:
             self._saved = self._file.load() or {}
         except StoreError as error:
@@ -67,32 +71,53 @@ class SiteReports:
         mesh.best_effort.watch(opened=self._post)
 
     def _post(self, peer: NodeName | None = None) -> None:
+        """Send this member's report to `peer`, or to all members."""
         self._mesh.best_effort.post(SITE, self._own, to=peer)
 
     def add_near(self, addresses: Collection[str]) -> None:
-        """Report these addresses from now on; a network that vanishes may be back at any time."""
+        """Report from now on that these addresses lie in this machine's networks.
+
+        No address is withdrawn again, because a network that vanishes may be back at any time.
+        """
         self._own = self._own._replace(near=tuple(sorted({*addresses, *self._own.near})))
 
     def review(self, voters: Collection[NodeName], now: float, *, is_joining: bool = False) -> Site:
-        """Report whether this member is cut off; return the terms for its local addresses.
+        """Report whether this member is cut off; return how it may hold its site's addresses.
 
-        A process that `is_joining` only seems to be cut off, so it reports and saves nothing.
+        If `is_joining`, this process has only just started and merely seems to be cut off. So it
+        reports and saves nothing.
         """
         mesh = self._mesh
+        # Sites need three or more voters; with two, the network votes on every address anyway.
         if len(voters) <= VOTERS:
             self.site = NO_SITE
             return self.site
-        answering = mesh.membership.proven_voters.intersection(voters).difference(mesh.silent)
-        own = self._own._replace(is_cut_off=len(answering) < majority_of(len(voters)))
-        if not is_joining and (own.is_cut_off or own != self._told):
-            self._own = self._told = own
+
+        # The report is sent on each change, and again and again while this member is cut off.
+        reachable_voters = mesh.membership.proven_voters.intersection(voters).difference(
+            mesh.silent
+        )
+        own_report = self._own._replace(is_cut_off=len(reachable_voters) < majority_of(len(voters)))
+        if not is_joining and (own_report.is_cut_off or own_report != self._told):
+            self._own = self._told = own_report
             self._post()
+
         others = {*voters, *(member.name for member in mesh.members())} - {mesh.name}
-        older = [m.name for m in mesh.members() if Feature.SITES not in m.versions.features]
-        self.site = self.sites.review(own, now, others=others, live=mesh.others(), older=older)
-        if own.near and not is_joining:
-            # The next process may never hear of a member that is older, or has not reported.
+        without_feature = [
+            member.name
+            for member in mesh.members()
+            if Feature.SITES not in member.versions.features
+        ]
+        self.site = self.sites.review(
+            own_report, now, others=others, live=mesh.others(), older=without_feature
+        )
+
+        if own_report.near and not is_joining:
+            # Save the reports only if they are complete. The next process may never hear of a
+            # member that lacks the feature or has not reported, and would overlook it.
             self._save(dict(self.sites.reports) if self.site.rivals and self.site.may_keep else {})
+
+        # A member that is cut off keeps no address at which it would only refuse new clients.
         if self.site.rivals and self.site.is_cut_off and self._refuses(self.sites.majority_at):
             self.site = self.site._replace(may_keep=False)
         return self.site
@@ -100,6 +125,6 @@ class SiteReports:
     def _save(self, reports: dict[NodeName, SiteReport]) -> None:
         if reports != self._saved:
             self._saved = reports
-            complaint = "cannot save the sites of members"
-            save = partial(self._file.try_to_save, reports, _log.warning, complaint)
+            error_message = "cannot save the sites of members"
+            save = partial(self._file.try_to_save, reports, _log.warning, error_message)
             self._mesh.disk.submit(SITES_FILE, save)

@@ -1,10 +1,11 @@
-"""The load of the other nodes on each backend, broadcast once a second and added up.
+"""Shares each node's load on each backend, so that every node knows the cluster-wide totals.
 
-There are three loads: the number of connections, on which balancing is based, and those of tunnels
-and of queued requests, which are shown to operators. For backends with a connection limit, changes
-are sent sooner. A lost or late message makes one choice slightly worse, and the next message
-corrects that. So nothing waits for an acknowledgement, and a member's numbers are dropped when it
-leaves.
+There are three kinds of load: the number of connections, on which balancing is based, and the
+numbers of tunnels and of queued requests, which are shown to operators. Changes are broadcast once
+a second, and sooner for backends with a connection limit.
+
+A lost or late message makes one balancing choice slightly worse, and the next message corrects
+that. So nothing waits for an acknowledgement, and a member's numbers are dropped when it leaves.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -30,6 +31,7 @@ class BackendLoad(NamedTuple):
     pool: PoolName
     backend: BackendName
     number: int
+    """The count of connections, tunnels or queued requests, depending on the topic."""
 
 
 Loads = tuple[BackendLoad, ...]
@@ -42,13 +44,15 @@ BROADCAST_EVERY_S: Final = 1.0
 """How often changed numbers are sent, and thus how old those of another node may be."""
 
 HURRY_EVERY_S: Final = 0.1
-"""How often changes of urgent numbers are sent."""
+"""How often changes are sent for urgent backends, which are those with a connection limit."""
 
 REPEAT_EVERY_S: Final = 10.0
 """How often all numbers are sent again, for members that have missed some."""
 
 CONNECTIONS_MAX: Final = 2**31 - 1 >> 8
-"""The largest count that a node reports: high enough, and the sum over all members fits 32 bits."""
+"""The largest count that a node reports. It is high enough in practice, and low enough for the sum
+over all members to fit into 32 bits.
+"""
 
 
 class BackendLoads:
@@ -71,8 +75,9 @@ class BackendLoads:
             topic: `CONNECTIONS`, `TUNNELS` or `WAITING`.
             here: returns this node's load, by backend.
             on_change: called with a backend and the new sum over all other nodes.
-            urgent: returns the part of `here` whose changes are sent at once.
-            reports_none: also say that there is no load, so that others can tell it from silence.
+            urgent: returns the part of `here` whose changes are sent without the usual delay.
+            reports_none: whether to send an empty report if there is no load, so that others can
+                tell an idle node from a silent one.
         """
         self._mesh = mesh
         self._topic = topic
@@ -80,17 +85,20 @@ class BackendLoads:
         self._on_change = on_change
         self._urgent = urgent
         self._told: dict[BackendId, int] = {}
+        """The count that was last sent for each backend."""
         self._reports_none = reports_none
         self._repeat_at = -math.inf
+        """When all numbers are next sent, changed or not."""
         self._began_at = math.inf
         self._due_at = -math.inf
         self._audience = frozenset[NodeName]()
+        """The other members at the last regular broadcast."""
         self._reports = BackendReports[int](
             mesh, topic, self._receive, Until.GONE, greet=self._repeat_soon, on_end=self._subtract
         )
 
     def _repeat_soon(self, peer: NodeName) -> None:
-        """Send all numbers next time: `peer` may be another process, which knows none of them."""
+        """Send all numbers next time, as `peer` may have restarted, and then knows none of them."""
         self._repeat_at = -math.inf
 
     async def run(self) -> None:
@@ -99,68 +107,91 @@ class BackendLoads:
         await alarms.repeat(self._tick)
 
     def _tick(self) -> float:
-        """Broadcast what is due, and return the period until the next call."""
+        """Broadcast what is due, and return the seconds until the next call."""
         now = trio.current_time()
         urgent = self._urgent()
         if now < self._due_at:
-            pages = self._pages(changed) if (changed := self._changed(urgent)) else []
+            # Between two regular broadcasts, send only the urgent changes.
+            changed = self._changed(urgent)
+            pages = self._pages(changed) if changed else []
         else:
             self._due_at = next_tick(now, BROADCAST_EVERY_S)
-            before = self._audience
+            previous_peers = self._audience
             self._audience = frozenset(self._mesh.others())
-            is_repeating = now >= self._repeat_at or not self._audience <= before
-            pages = self.news(everything=is_repeating)
-            if is_repeating:
+            # Send all numbers periodically, and when there is a new member.
+            sends_all = now >= self._repeat_at or not self._audience <= previous_peers
+            pages = self.news(everything=sends_all)
+            if sends_all:
                 self._repeat_at = next_tick(now, REPEAT_EVERY_S)
-                pages = pages or ([()] if self._reports_none else [])
+                if not pages and self._reports_none:
+                    pages = [()]  # One empty report says that there is no load.
         if pages:
             self._mesh.best_effort.post(self._topic, *pages)
         return HURRY_EVERY_S if urgent else BROADCAST_EVERY_S
 
     def news(self, *, everything: bool = False) -> list[Loads]:
-        """Return the numbers that have changed; with `everything`, also all others."""
-        here = self._here()
-        if not (everything or any(here.values()) or any(self._told.values())):
-            return []
-        now = {**dict.fromkeys(self._told, 0), **here}
-        news = {b: now[b] for b in now if everything and b in self._told} | self._changed(now)
-        # A 0 for a backend that is gone is sent, repeated once, and then forgotten.
-        over = [b for b, told in self._told.items() if everything and not told and b not in here]
-        pages = self._pages(news)
-        for backend in over:
+        """Return the payloads with the numbers that have changed, and record them as sent.
+
+        With `everything`, the unchanged numbers that were sent before are included too.
+        """
+        own_loads = self._here()
+        if not (everything or any(own_loads.values()) or any(self._told.values())):
+            return []  # There is no load, and the other members know that already.
+
+        # A backend that is gone counts as 0.
+        counts = {**dict.fromkeys(self._told, 0), **own_loads}
+        repeated = {name: counts[name] for name in counts if everything and name in self._told}
+        to_send = repeated | self._changed(counts)
+
+        # That 0 is sent, repeated once, and then forgotten.
+        gone_backends = [
+            name
+            for name, sent_count in self._told.items()
+            if everything and not sent_count and name not in own_loads
+        ]
+        pages = self._pages(to_send)
+        for backend in gone_backends:
             del self._told[backend]
         return pages
 
-    def _changed(self, now: Mapping[BackendId, int]) -> dict[BackendId, int]:
-        return {b: count for b, count in now.items() if count != self._told.get(b, 0)}
+    def _changed(self, counts: Mapping[BackendId, int]) -> dict[BackendId, int]:
+        return {
+            backend: count
+            for backend, count in counts.items()
+            if count != self._told.get(backend, 0)
+        }
 
-    def _pages(self, news: Mapping[BackendId, int]) -> list[Loads]:
-        """Return the payloads for `news`, and record these numbers as sent."""
-        self._told.update(news)
-        loads = (BackendLoad(*name, min(count, CONNECTIONS_MAX)) for name, count in news.items())
-        return list(paginate(loads)) if news else []
+    def _pages(self, counts: Mapping[BackendId, int]) -> list[Loads]:
+        """Return the payloads for `counts`, and record these numbers as sent."""
+        self._told.update(counts)
+        loads = (
+            BackendLoad(*backend, min(count, CONNECTIONS_MAX)) for backend, count in counts.items()
+        )
+        return list(paginate(loads)) if counts else []
 
     def _receive(self, sender: NodeName, loads: Loads) -> None:
         """Update the numbers of a member; those of backends that it does not name stay."""
         if not all(0 <= load.number <= CONNECTIONS_MAX for load in loads):
             raise ValueError("a connection count is out of range")
+        # None deletes the row of a backend without load.
         rows = {(load.pool, load.backend): load.number or None for load in loads}
         self._report_sums(self._reports.patch(sender, rows))
 
     def _subtract(self, member: NodeName, loads: Collection[BackendId] | None) -> None:
+        """Update the totals of the backends on which a departed member had load."""
         self._report_sums(loads or ())
 
     def knows(self, member: NodeName, *, reports_none: bool) -> bool:
         """Return whether the numbers of `member` are known.
 
-        `reports_none` says that the member also reports a load of zero. If it does not, its silence
-        is taken as zero once `REPEAT_EVERY_S` has passed.
+        `reports_none` says that the member sends a report even if it has no load. If it does not,
+        its silence is taken to mean zero once `REPEAT_EVERY_S` has passed.
         """
         has_waited = trio.current_time() > self._began_at + REPEAT_EVERY_S + 2 * BROADCAST_EVERY_S
         return member in self._reports.latest() or (has_waited and not reports_none)
 
     def elsewhere(self, backend: BackendId) -> int:
-        """Return the load of all other nodes on a backend."""
+        """Return the total load of all other nodes on a backend."""
         return sum(self._reports.of(backend))
 
     def _report_sums(self, backends: Collection[BackendId]) -> None:

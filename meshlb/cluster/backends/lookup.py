@@ -1,9 +1,9 @@
-"""Finds the address of a backend that a pin names but this node's configuration lacks.
+"""Finds the address of a backend that a session is pinned to, but that this node does not know.
 
-An operator adds a backend to the file of one node after another. Until all nodes are reloaded,
-sessions that started on the new backend reach nodes that do not know it, and these ask the others.
-An answer is used only if its configuration was applied later than this node's. So a backend that
-was removed disappears from each node as soon as it is reloaded.
+An operator adds a backend to the configuration file of one node after another. Until all nodes are
+reloaded, sessions that started on the new backend reach nodes that lack it, and these ask the
+others. An answer is used only if its configuration was applied later than this node's. So a backend
+that was removed disappears from each node as soon as that node is reloaded.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -41,11 +41,12 @@ SOUGHT: Final = Topic("backend-sought", BackendAddress, in_lockdown=True)
 FOUND: Final = Topic("backend-found", LookupReply, in_lockdown=True)
 
 ANSWER_S_MAX: Final = 1.0
-"""How long to wait for answers, which delays a client. Members with a version that does not know
-the query never answer."""
+"""How long to wait for answers, while a client is kept waiting. Members whose version does not know
+the query never answer.
+"""
 
 ASKED_MAX: Final = 64
-"""The number of queries that this node may have open; any other backend is treated as gone."""
+"""The most queries that this node may have open. Any further backend is treated as gone."""
 
 
 class BackendLookup:
@@ -76,36 +77,44 @@ class BackendLookup:
         mesh.broadcasts.handle(FOUND, self._receive_answer)
 
     async def find(self, pool: PoolName, backend: BackendName) -> Address | None:
-        """Return the address in a later configuration of another node, or None."""
-        place = BackendAddress(pool, backend)
-        if place in self._survey.open or len(self._survey.open) >= ASKED_MAX:
+        """Return the backend's address in another node's configuration that is newer than ours.
+
+        Return None if no node has one, if a query for this backend is already open, or if too many
+        queries are.
+        """
+        query = BackendAddress(pool, backend)
+        if query in self._survey.open or len(self._survey.open) >= ASKED_MAX:
             return None
 
         def may_skip(silent: Collection[NodeName]) -> bool:
-            """Wait for a sick member only if the session would otherwise lose its backend."""
+            """Return whether to stop waiting for the `silent` members.
+
+            A sick member is waited for only if the session would otherwise lose its backend.
+            """
             is_found = any(answer.since_ms > self._since_ms() for answer in answers.values())
-            given_up = self._mesh.fitness.given_up
-            return is_found and all(Duty.AWAITED in given_up(name) for name in silent)
+            duties_given_up = self._mesh.fitness.given_up
+            return is_found and all(Duty.AWAITED in duties_given_up(name) for name in silent)
 
-        with self._survey.collecting(place) as answers, own_time.move_on_after(ANSWER_S_MAX):
-            await self._mesh.broadcasts.broadcast(SOUGHT, place, may_skip=may_skip)
-        found = max(answers.values(), key=lambda answer: answer.since_ms, default=None)
-        if found is None or found.since_ms <= self._since_ms():
+        with self._survey.collecting(query) as answers, own_time.move_on_after(ANSWER_S_MAX):
+            await self._mesh.broadcasts.broadcast(SOUGHT, query, may_skip=may_skip)
+        newest = max(answers.values(), key=lambda answer: answer.since_ms, default=None)
+        if newest is None or newest.since_ms <= self._since_ms():
             return None
-        return Address.parse(found.address)
+        return Address.parse(newest.address)
 
-    def _receive_query(self, sender: NodeName, sought: BackendAddress) -> None:
-        """Send this node's address of the backend, before the acknowledgement."""
-        address = self._listed(*sought)
-        # A Unix socket exists only on this machine.
+    def _receive_query(self, sender: NodeName, query: BackendAddress) -> None:
+        """Send this node's address of the backend, ahead of the query's acknowledgement."""
+        address = self._listed(*query)
+        # A Unix socket exists only on this machine, so its address is useless to others.
         if address is not None and not isinstance(address, UnixAddress):
-            found = LookupReply(*sought, str(address), self._since_ms())
-            self._mesh.best_effort.post(FOUND, found, to=sender)
+            reply = LookupReply(*query, str(address), self._since_ms())
+            self._mesh.best_effort.post(FOUND, reply, to=sender)
 
-    def _receive_answer(self, sender: NodeName, found: LookupReply) -> None:
-        """Keep the answer, with its time by this node's clock."""
+    def _receive_answer(self, sender: NodeName, reply: LookupReply) -> None:
+        """Record an answer, with its time converted to this node's wall clock."""
         # This raises if the address is malformed, before anything changes.
-        Address.parse(found.address)
-        if abs(ahead_ms := round((self._ahead_s(sender) or 0) * 1000)) > DRIFT_MS:
-            found = found._replace(since_ms=found.since_ms - ahead_ms)
-        self._survey.answers_to(BackendAddress(found.pool, found.backend))[sender] = found
+        Address.parse(reply.address)
+        ahead_ms = round((self._ahead_s(sender) or 0) * 1000)
+        if abs(ahead_ms) > DRIFT_MS:
+            reply = reply._replace(since_ms=reply.since_ms - ahead_ms)
+        self._survey.answers_to(BackendAddress(reply.pool, reply.backend))[sender] = reply

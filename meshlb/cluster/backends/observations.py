@@ -1,8 +1,8 @@
 """Exchanges since when backends have served, so that a slow start is alike on all nodes.
 
 A node that has just started cannot know whether web1 is still warming up or has served for days. So
-members send their *observations*: since when each backend has taken new sessions. See
-`core.upstream.slow_start`.
+each member sends an `Observation` of each backend: since when that backend has accepted new
+sessions. See `core.upstream.slow_start`.
 
 Spec: protocol/spec/broadcast.md, B29.
 """
@@ -21,16 +21,20 @@ from meshlb.wire.topics import Topic
 
 
 class ServingBackend(NamedTuple):
-    """The `Observation.ages` of a backend; `steady_ms` is None once it takes no new sessions."""
+    """One member's `Observation` of a backend, with its times as ages."""
 
     pool: PoolName
     backend: BackendName
     started_ms: int | None
+    """How long ago the backend began to accept new sessions; None if it already did when the sender
+    started.
+    """
     steady_ms: int | None
+    """For how long it has accepted them without a failed probe; None if it accepts none now."""
 
 
 class ServingReport(NamedTuple):
-    """Some observations of a member; `is_first` if they replace all its earlier ones."""
+    """A page of a member's observations; with `is_first`, it replaces all earlier ones."""
 
     is_first: bool
     backends: tuple[ServingBackend, ...]
@@ -49,11 +53,11 @@ class SharedObservations:
         here: Callable[[], Mapping[BackendId, Observation]],
         on_change: Callable[[Collection[BackendId]], None],
     ) -> None:
-        """Start to listen.
+        """Start to receive the observations of the other members.
 
         Args:
             here: returns this node's observations.
-            on_change: called with the backends of which `elsewhere` returns something new.
+            on_change: called with the backends for which `elsewhere` returns something new.
         """
         self._best_effort = mesh.best_effort
         self._here = here
@@ -65,7 +69,7 @@ class SharedObservations:
             self._receive,
             Until.DISCONNECTED,
             greet=self._send_all,
-            on_end=lambda member, seen: on_change(seen or ()),
+            on_end=lambda member, backends: on_change(backends or ()),
         )
 
     def elsewhere(self, backend: BackendId) -> list[Observation]:
@@ -74,21 +78,30 @@ class SharedObservations:
 
     def send_changes(self) -> None:
         """Send the observations that have changed to all members."""
-        before = self._sent
+        previous = self._sent
         self._sent = self._here()
-        now = {**dict.fromkeys(before), **self._sent}
-        if changed := {id_: seen for id_, seen in now.items() if seen != before.get(id_)}:
+        # A backend that is no longer observed maps to None, which withdraws its observation.
+        current = {**dict.fromkeys(previous), **self._sent}
+        changed = {
+            backend: observation
+            for backend, observation in current.items()
+            if observation != previous.get(backend)
+        }
+        if changed:
             self._best_effort.post(SERVING, *_pages(changed, is_first=False))
 
     def _send_all(self, member: NodeName) -> None:
+        """Send all observations to a member that has just connected."""
         self.send_changes()
         self._best_effort.post(SERVING, *_pages(self._sent, is_first=True), to=member)
 
     def _receive(self, sender: NodeName, report: ServingReport) -> None:
         now = trio.current_time()
         rows = {
-            (pool, name): None if steady is None else Observation.of_ages(started, steady, now=now)
-            for pool, name, started, steady in report.backends
+            (pool, name): (
+                None if steady_ms is None else Observation.of_ages(started_ms, steady_ms, now=now)
+            )
+            for pool, name, started_ms, steady_ms in report.backends
         }
         self._on_change(self._reports.patch(sender, rows, is_first=report.is_first))
 
@@ -96,10 +109,11 @@ class SharedObservations:
 def _pages(
     observations: Mapping[BackendId, Observation | None], *, is_first: bool
 ) -> Iterator[ServingReport]:
+    """Split `observations` into pages; with `is_first`, they replace all earlier reports."""
     now = trio.current_time()
     backends = [
-        ServingBackend(*id_, *((None, None) if seen is None else seen.ages(now)))
-        for id_, seen in observations.items()
+        ServingBackend(*backend, *((None, None) if observation is None else observation.ages(now)))
+        for backend, observation in observations.items()
     ]
     for number, page in enumerate(paginate(backends)):
         yield ServingReport(is_first and number == 0, page)

@@ -1,8 +1,10 @@
-"""Brings operators' overrides to every member, and finds out which members have no room for one.
+"""Brings operators' overrides to every member, and finds out which members cannot store one.
 
-A new override is sent to all, each member that did not know it forwards it, and each new stream
-starts with the known ones. So an override also reaches members that were away, and those that its
-origin cannot reach. `overrides` decides which override wins, and when it expires.
+An override is a state or setting that an operator has set at run time, such as a drained backend. A
+new override is sent to all members, each member that did not know it forwards it, and each new
+stream starts with the known overrides. So an override also reaches members that were away, and
+those that its origin cannot reach. The module `overrides` decides which override wins, and when it
+expires.
 
 Spec: protocol/spec/replication.md, "Overrides"; protocol/spec/broadcast.md, "Topics".
 """
@@ -27,11 +29,15 @@ from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
 BACKEND_STATE: Final = Topic("backend-state", Payload, in_lockdown=True)
+"""The topic of a new override from an operator, whether of a state or of a setting."""
 IN_USE: Final = Topic("overrides-in-use", Payload, in_lockdown=True)
+"""The topic on which members say that they have the backends, pools or splits of overrides."""
 REFUSED: Final = Topic("override-refused", Payload, in_lockdown=True)
+"""The topic on which a member says that its table is too full for a new override."""
 
 SAVING_S: Final = 3.0
-"""The extra wait for the acknowledgement of a live member, which may only be waiting for its disk.
+"""How much longer to wait for the acknowledgement of a live member, which may only be waiting for
+its disk.
 """
 
 
@@ -59,11 +65,14 @@ class OverrideGossip:
         self._on_news = on_news
         self._send_to_all = send_to_all
         self._legacy_tables: dict[NodeName, _LegacyTable] = {}
+        """An estimate of the table of each member that runs a release up to 0.4."""
         self._refused_by: dict[Payload, set[NodeName]] = {}
+        """For each broadcast under way, the members that have refused its override."""
         broadcasts.handle(
             BACKEND_STATE,
             self._receive_override,
             gone=self._forget_member,
+            # Acknowledge an override only once it is on disk.
             defer_ack=overrides.disk.after,
         )
         broadcasts.handle(IN_USE, self._receive_in_use)
@@ -71,9 +80,10 @@ class OverrideGossip:
 
     def send_all(self, link: Link) -> None:
         """Send the known overrides on a new stream."""
-        link.send(*(overrides := self._overrides.known_in_use()))
+        overrides = self._overrides.known_in_use()
+        link.send(*overrides)
         self._forget_member(link.name)
-        if not link.dialect.has(Feature.VOUCHING):
+        if not link.dialect.has(Feature.VOUCHING):  # The peer runs a release up to 0.4.
             self._legacy_tables[link.name] = _LegacyTable()
             self._legacy_tables[link.name].note(overrides)
 
@@ -83,11 +93,16 @@ class OverrideGossip:
     def receive(
         self, sender: NodeName, messages: Iterable[Message], *, is_in_use: bool = False
     ) -> None:
-        """Apply the overrides among `messages`, and forward those that are new."""
+        """Apply the overrides among `messages`, and forward those that are new.
+
+        `is_in_use` says that the sender has their targets: the backends, pools or splits.
+        """
         overrides = [message for message in messages if isinstance(message, Override)]
         if not overrides:
             return
-        if sender in self._legacy_tables:  # It broadcasts its own override even if it has no room.
+        if sender in self._legacy_tables:
+            # Such a member broadcasts its operator's override even if it could not store it. So
+            # only an override that it forwards is known to be in its table.
             self._legacy_tables[sender].note(overrides, are_held=not is_in_use)
         for override in self._overrides.merge(overrides, is_in_use=is_in_use):
             self._on_news(override)
@@ -103,60 +118,82 @@ class OverrideGossip:
         self.receive(sender, decode(payload), is_in_use=True)
 
     def _receive_override(self, sender: NodeName, payload: Payload) -> None:
-        known = self._overrides
-        new = [message for message in decode(payload) if isinstance(message, Override)]
-        self.receive(sender, new, is_in_use=True)
-        if any(known.of(target_of(it)) is None and known.locate(it) is not None for it in new):
+        """Apply an operator's new override, and report it if this node could not store it."""
+        table = self._overrides
+        received = [message for message in decode(payload) if isinstance(message, Override)]
+        self.receive(sender, received, is_in_use=True)
+
+        # A dropped override only matters if this node has its target.
+        is_refused = any(
+            table.of(target_of(override)) is None and table.locate(override) is not None
+            for override in received
+        )
+        if is_refused:
             self._broadcasts.send_once(REFUSED, payload)
 
     def _receive_refusal(self, sender: NodeName, payload: Payload) -> None:
         self._refused_by.get(payload, set()).add(sender)
 
     def refresh(self, overrides: Sequence[Override]) -> None:
-        """Tell all members that this node has the targets of these overrides."""
+        """Tell all members that this node has these overrides' targets, so that none expires."""
         if not overrides:
             return
-        if len(payload := Payload(encode(overrides))) <= PAYLOAD_BYTES_MAX:
+        payload = Payload(encode(overrides))
+        if len(payload) <= PAYLOAD_BYTES_MAX:
             self._broadcasts.send_once(IN_USE, payload)
-        else:
+        else:  # Halve the list until each part fits into a message.
             self.refresh(overrides[: len(overrides) // 2])
             self.refresh(overrides[len(overrides) // 2 :])
 
     async def broadcast(
         self, override: Override, alive: Callable[[], Collection[NodeName]] = tuple
     ) -> tuple[Receipt, set[NodeName]]:
-        """Send an override to all; return the receipt, and the members that have no room for it."""
+        """Send an override to all members, and wait for their acknowledgements.
+
+        `alive` returns the members for which it is worth waiting `SAVING_S` longer.
+
+        Returns:
+            Which members have acknowledged it, and the members whose table was too full for it.
+        """
         payload = Payload(encode([override]))
-        full = self._refused_by.setdefault(payload, set())
+        full_members = self._refused_by.setdefault(payload, set())
         self._note_sent(override)
         try:
             receipt = await self._broadcasts.broadcast(
-                BACKEND_STATE, payload, extra_s=lambda late: SAVING_S if {*late} & {*alive()} else 0
+                BACKEND_STATE,
+                payload,
+                extra_s=lambda silent: SAVING_S if {*silent} & {*alive()} else 0,
             )
         finally:
             self._refused_by.pop(payload, None)
-        full.update(name for name, table in self._legacy_tables.items() if table.may_lack(override))
-        # A member that has no room for a reset has no override for it to undo, so that is no error.
-        return receipt, set() if is_reset(override) else full
+        full_members.update(
+            name for name, table in self._legacy_tables.items() if table.may_lack(override)
+        )
+        # A member that could not store a reset has no override that it would undo, so that is no
+        # error.
+        return receipt, set() if is_reset(override) else full_members
 
 
 class _LegacyTable:
     """Estimates whether the override table of a member that runs a release up to 0.4 is full.
 
-    Such a member never expires overrides, and also acknowledges those for which it has no room.
+    Such a member never expires overrides, and also acknowledges those that it could not store.
     """
 
     def __init__(self) -> None:
         self._held: set[OverrideTarget] = set()
+        """The targets for which the member is known to have stored an override."""
         self._offered: set[OverrideTarget] = set()
+        """The targets of all overrides that the member has sent or was sent."""
 
     def note(self, overrides: Iterable[Override], *, are_held: bool = False) -> None:
-        """Note overrides that the member has been sent, or has sent itself if `are_held`."""
+        """Note overrides that the member has seen; `are_held` if it has certainly stored them."""
         for target in map(target_of, overrides):
-            for known in (self._offered, self._held) if are_held else (self._offered,):
-                if len(known) <= OVERRIDES_MAX:
-                    known.add(target)
+            target_sets = (self._offered, self._held) if are_held else (self._offered,)
+            for targets in target_sets:
+                if len(targets) <= OVERRIDES_MAX:  # One more than the limit shows the overflow.
+                    targets.add(target)
 
     def may_lack(self, override: Override) -> bool:
-        """Return whether the member may have had no room for an override."""
+        """Return whether the member's table may have been too full for an override."""
         return len(self._offered) > OVERRIDES_MAX and target_of(override) not in self._held

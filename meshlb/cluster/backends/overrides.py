@@ -1,11 +1,14 @@
-"""Operators' overrides of backend states and settings, the same on all nodes: the latest one wins.
+"""Stores the backend states and settings that operators have overridden at run time.
+
+All nodes keep the same overrides, and of two with the same target the later one wins. The target is
+what is overridden: a backend, a pool or a weighted split between pools.
 
 Suppose an operator drains web1. That override has to survive restarts, but must not stay forever
-once web1 is removed. So it is kept on disk while some member has its target: the backend, pool
-or split. Such a member refreshes it (announces that it is in use) every few minutes, and each
-node forgets an override that nobody has refreshed for a week, unless it cannot know that the
-target is gone. No message deletes one, so a node with a wrong file or clock cannot end it for the
-others, and gets back what it has forgotten too early.
+once web1 is removed. So it is kept on disk while some member has its target. Such a member
+refreshes it (announces that it is in use) every few minutes. Each node forgets an override that
+nobody has refreshed for a week, unless it cannot know that the target is gone. No message deletes
+an override, so a node with a wrong file or clock cannot end it for the others, and gets back what
+it has forgotten too early.
 
 Spec: protocol/spec/replication.md, "Overrides".
 """
@@ -29,24 +32,27 @@ from meshlb.wire.seal import ClusterLabel
 from meshlb.wire.topics import PayloadCodec
 
 OVERRIDES_MAX: Final = MESSAGES_PER_FRAME_MAX
-"""The number of states and settings with an override: as many as fit one batch, on a stream and on
-disk. Beyond it, those without effect are evicted; if there are none, a new one is refused."""
+"""The most overrides that a node keeps: as many as fit into one batch, on a stream and on disk.
+Beyond it, those without effect are evicted; if there are none, a new override is refused.
+"""
 
 ABSENT_S_MAX: Final = 7 * 86_400
 """How long an override outlasts its target: long enough for the repair of a machine."""
 
 REFRESH_EVERY_S: Final = 600
-"""How often one of the members that have a target says so."""
+"""How often one of the members that have an override's target refreshes that override."""
 
 BRIEF_ABSENCE_S: Final = 3_600
-"""For this long after its target has gone, eviction prefers overrides not known to be in use.
+"""How long an override whose target has gone is evicted only after those not known to be in use.
 
-A member or name server that returns also gets this long to report the target before it expires.
+A member or name server that returns also gets this long to report the target before the override
+expires.
 """
 
 VALUE_BYTES_MAX: Final = 2_048
-"""The size of a setting's packed value, so that all overrides fit the outbox of a new stream.
-Longer ones are refused."""
+"""The largest size of a setting's packed value, so that all overrides fit into the send buffer of a
+new stream. Longer values are refused.
+"""
 
 STAMP_MS_MAX: Final = 2**64 - 1
 """The largest timestamp that a message can carry."""
@@ -76,7 +82,7 @@ class Setting(PayloadCodec[T]):
     def __init__(
         self, name: str, form: type[T], is_valid: Callable[[T], bool] = lambda value: True
     ) -> None:
-        """`form` is the type of its values; see `PayloadCodec`."""
+        """Define a setting; `form` is the type of its values (see `PayloadCodec`)."""
         super().__init__(form)
         self.name = name
         self._is_valid = is_valid
@@ -93,20 +99,23 @@ class Setting(PayloadCodec[T]):
 
 
 WEIGHT: Final = Setting("weight", int, lambda weight: weight <= WEIGHT_MAX)
-"""The weight of a backend; its scope is the pool."""
+"""The setting for a backend's weight. An override's scope is the pool, its name the backend."""
 
 OverrideTarget = tuple[str, ...]
-"""What is overridden: `("app", "web1")` is a state, `("weight", "app", "web1")` a setting."""
+"""The key of an override: `("app", "web1")` for the state of backend web1 in pool app, or
+`("weight", "app", "web1")` for a setting, with its scope and name.
+"""
 
 
 def target_of(override: Override) -> OverrideTarget:
-    """Return what an override is about."""
+    """Return the key of an override, which says what it overrides."""
     if isinstance(override, BackendOverride):
         return override.pool, override.backend
     return override.setting, override.scope, override.name
 
 
 def _order_of(override: Override) -> tuple[int, NodeName]:
+    """Return the sort key by which the later of two overrides of one target wins."""
     return override.stamp_ms, override.by
 
 
@@ -124,7 +133,7 @@ def is_reset(override: Override) -> bool:
 
 
 class Sighting(NamedTuple):
-    """The target of an override, as this node has it now."""
+    """Describes the target of an override that exists at this node now."""
 
     address: str = ""
     """The address of a backend; empty for other targets."""
@@ -134,38 +143,47 @@ class Sighting(NamedTuple):
 
 @dataclass(slots=True)
 class _Entry:
+    """An override, with what this node knows about whether its target still exists."""
+
     override: Override
     was_in_use: bool = False
     """Whether a member is known to have had the target."""
     absent_s: int = 0
-    """Seconds of this node's uptime since a member last had the target, or since arrival."""
+    """The seconds of this node's uptime since a member last had the target, or else since the
+    override arrived.
+    """
     address: str = ""
-    """Where this node first saw the backend under this override."""
+    """The backend's address when this node first saw it under this override."""
     is_inherited: bool = False
-    """Whether the backend may be another machine than the one that the operator meant."""
+    """Whether the backend may by now be another machine than the one that the operator meant."""
     is_here: bool | None = None
-    """Whether this node had the target when it last looked; None until this process has had it."""
+    """Whether this node had the target at the last check; None until this process has had it."""
     quiet_s: int = 0
-    """The time since a member last refreshed it."""
+    """The seconds since a member last refreshed the override."""
 
-    def see(self, sighting: Sighting | None) -> None:
-        """Note whether this node has the target."""
-        if sighting is None:
+    def see(self, local_target: Sighting | None) -> None:
+        """Record the target as this node has it now; None means that this node lacks it."""
+        if local_target is None:
             self.is_here = None if self.is_here is None else False
             return
-        self.address = self.address or sighting.address
+
+        # The name may now belong to another machine if a discovered backend has gone and come back,
+        # or if the backend's address has changed.
+        self.address = self.address or local_target.address
         if self.is_here is False:
-            self.is_inherited |= sighting.is_discovered
-        self.is_inherited |= sighting.address != self.address
+            self.is_inherited |= local_target.is_discovered
+        self.is_inherited |= local_target.address != self.address
         self.is_here = True
 
 
 class _Age(NamedTuple):
-    """What a restart keeps of an `_Entry`, in addition to the override."""
+    """The fields of an `_Entry` that are saved across a restart, in addition to the override."""
 
     subject: OverrideTarget
+    """The override's target."""
     stamp_ms: int
     is_vouched: bool
+    """The value of `_Entry.was_in_use`."""
     absent_s: int
     address: str
     is_inherited: bool
@@ -192,7 +210,7 @@ class Overrides:
         locate: returns the target of an override, or None if this node does not have it.
         is_undiscovered: returns whether a target may be missing only because discovery fails.
         on_ended: called with the overrides that this node has just forgotten.
-        disk: writes the files.
+        disk: the queue that writes the files in the background.
     """
 
     def __init__(
@@ -202,7 +220,7 @@ class Overrides:
         ages: ClusterFile[tuple[_Age, ...]] | None = None,
         disk: DiskQueue | None = None,
     ) -> None:
-        """Load the overrides in `file`.
+        """Load the overrides in `file`, and from `ages` for how long their targets were missing.
 
         Raises:
             StoreError: the saved overrides cannot be read.
@@ -220,16 +238,21 @@ class Overrides:
         }
         self._is_saved = True
         self._ages_hash = hash(())
-        with suppress(StoreError):  # Without the file, the week begins again.
+        """The hash of the ages that were last saved, to skip writes that would change nothing."""
+        # Without this file, the week until an override expires begins again.
+        with suppress(StoreError):
             for age in self._ages.load() or ():
                 entry = self._latest.get(age.subject)
                 if entry is not None and entry.override.stamp_ms == age.stamp_ms:
+                    # The remaining fields of `_Age` are in the same order as those of `_Entry`.
                     self._latest[age.subject] = _Entry(entry.override, *age[2:])
 
     def make(
         self, pool: PoolName, backends: Iterable[BackendName], state: BackendState, *, wall_ms: int
     ) -> list[BackendOverride]:
-        """Create overrides for this node's operator, later than all others of these backends.
+        """Create and store overrides of these backends' state, for this node's operator.
+
+        Each is stamped later than the backend's previous override, so that it wins.
 
         Raises:
             OverrideLimitError: there are too many overrides; nothing has changed.
@@ -245,7 +268,7 @@ class Overrides:
     def make_setting(
         self, setting: Setting[T], scope: str, name: str, value: T | None, *, wall_ms: int
     ) -> SettingOverride:
-        """Create an override of a setting for this node's operator; None resets the setting.
+        """Create and store an override of a setting; a `value` of None resets the setting.
 
         Raises:
             OverrideLimitError: the value is too long, or there are too many overrides.
@@ -262,22 +285,26 @@ class Overrides:
         return override
 
     def _add_own(self, overrides: Sequence[Override]) -> None:
-        before = dict(self._latest)
-        new = self._insert(overrides, is_in_use=True)
-        surplus = self._surplus(new.keys() - before.keys())
-        if any(target in new and not is_reset(new[target]) for target in surplus):
-            self._latest = before
+        """Store overrides of this node's operator, either all of them or none."""
+        previous_entries = dict(self._latest)
+        inserted = self._insert(overrides, is_in_use=True)
+        to_evict = self._surplus(inserted.keys() - previous_entries.keys())
+        # If a new override would itself be evicted, the table is full. For a reset that is
+        # harmless.
+        if any(target in inserted and not is_reset(inserted[target]) for target in to_evict):
+            self._latest = previous_entries
             raise OverrideLimitError(
                 f"a cluster keeps at most {OVERRIDES_MAX:,} overrides in force, and has no room"
                 " for this one. Undo others, or change the configuration file instead"
             )
-        self._forget(surplus)
+        self._forget(to_evict)
         self._is_saved = False
         self.save()
 
     def _next_stamp(self, target: OverrideTarget, wall_ms: int) -> int:
-        known = self.of(target)
-        return min(max(wall_ms, known.stamp_ms + 1 if known else 0), STAMP_MS_MAX)
+        """Return a stamp that beats the target's present override, even if the clock is behind."""
+        present = self.of(target)
+        return min(max(wall_ms, present.stamp_ms + 1 if present else 0), STAMP_MS_MAX)
 
     def merge(self, overrides: Iterable[Override], *, is_in_use: bool = False) -> list[Override]:
         """Add overrides of other members, and return the new ones. `save` writes them to disk.
@@ -285,101 +312,128 @@ class Overrides:
         `is_in_use` says that the sender has their targets.
         """
         overrides = list(overrides)
-        added = {target for target in map(target_of, overrides) if target not in self._latest}
-        new = self._insert(overrides, is_in_use=is_in_use)
-        surplus = self._surplus(added)
-        for target in added.intersection(surplus):
-            del self._latest[target], new[target]
-        self._forget([target for target in surplus if target not in added])
-        self._is_saved &= not new
-        return list(new.values())
+        new_targets = {target for target in map(target_of, overrides) if target not in self._latest}
+        inserted = self._insert(overrides, is_in_use=is_in_use)
+
+        # An override that is evicted on arrival was never in force, so `on_ended` does not get it.
+        to_evict = self._surplus(new_targets)
+        for target in new_targets.intersection(to_evict):
+            del self._latest[target]
+            del inserted[target]
+        self._forget([target for target in to_evict if target not in new_targets])
+        if inserted:
+            self._is_saved = False
+        return list(inserted.values())
 
     def _insert(
         self, overrides: Iterable[Override], *, is_in_use: bool
     ) -> dict[OverrideTarget, Override]:
-        new = {}
+        """Store those overrides that win, regardless of the limit; return them by target."""
+        inserted = {}
         for override in filter(_is_acceptable, overrides):
-            entry = self._latest.get(target := target_of(override))
+            target = target_of(override)
+            entry = self._latest.get(target)
             if entry is None or _order_of(override) > _order_of(entry.override):
                 entry = self._latest[target] = _Entry(override)
-                new[target] = override
-                if (sighting := self.locate(override)) is not None:
-                    entry.see(sighting)
+                inserted[target] = override
+                if (local_target := self.locate(override)) is not None:
+                    entry.see(local_target)
                     entry.was_in_use = True
             if is_in_use:
                 entry.was_in_use = True
                 entry.absent_s = 0
-                # If the sender's override is outdated, make ours due at the next review.
+                # If the sender's override is outdated, have the next `review` send ours.
                 entry.quiet_s = 0 if override == entry.override else REFRESH_EVERY_S
-        return new
+        return inserted
 
-    def _surplus(self, added: Container[OverrideTarget]) -> list[OverrideTarget]:
-        """Return the targets that have to give way for the table to be within its limit.
+    def _surplus(self, new_targets: Container[OverrideTarget]) -> list[OverrideTarget]:
+        """Return the targets whose overrides have to be evicted to keep the table within its limit.
 
-        Overrides without a target compete by their stamps, not by their arrival. Otherwise two
-        members with full tables would pass them back and forth without end.
+        `new_targets` were only just added to the table. Overrides whose target is missing compete
+        by their stamps, not by their arrival. Otherwise two members with full tables would pass
+        them back and forth without end.
         """
 
-        # The lowest rank is evicted first. 0: no member has had the target lately; 1: a member
-        # has, but it is not here; 2: a reset; 3: an override that is in force here.
-        def worth(target: OverrideTarget) -> tuple[int, ...]:
+        # The lowest rank is evicted first. Its first part is one of these classes:
+        #   0: no member has had the target lately;
+        #   1: a member has had the target lately, but this node lacks it;
+        #   2: a reset;
+        #   3: an override that is in force here.
+        def eviction_rank(target: OverrideTarget) -> tuple[int, ...]:
             entry = self._latest[target]
-            is_incumbent = target not in added
+            is_incumbent = target not in new_targets
             override = entry.override
             if self.locate(override) is None:
                 if entry.was_in_use and entry.absent_s < BRIEF_ABSENCE_S:
                     return 1, -entry.absent_s, override.stamp_ms, is_incumbent
                 return 0, override.stamp_ms, is_incumbent
-            return (2, override.stamp_ms, is_incumbent) if is_reset(override) else (3, is_incumbent)
+            if is_reset(override):
+                return 2, override.stamp_ms, is_incumbent
+            return 3, is_incumbent
 
         excess = len(self._latest) - OVERRIDES_MAX
-        return heapq.nsmallest(excess, self._latest, key=worth) if excess > 0 else []
+        return heapq.nsmallest(excess, self._latest, key=eviction_rank) if excess > 0 else []
 
     def _forget(self, targets: Iterable[OverrideTarget]) -> None:
-        if ended := [self._latest.pop(target).override for target in targets]:
+        if forgotten := [self._latest.pop(target).override for target in targets]:
             self._is_saved = False
-            self.on_ended(ended)
+            self.on_ended(forgotten)
 
     def review(self, elapsed_s: int, *, hears_all: bool = True) -> list[Override]:
         """Expire overrides whose targets are long gone; return the overrides to refresh now.
 
-        If `hears_all` is false, an unheard member may have a target, so nothing expires.
+        Args:
+            elapsed_s: the seconds since the last call.
+            hears_all: whether this node gets the refreshes of all members. If not, one of them may
+                have a target, so nothing expires.
         """
-        due = []
-        last_hour_s = ABSENT_S_MAX - BRIEF_ABSENCE_S
+        to_refresh = []
+        last_hour_begins_s = ABSENT_S_MAX - BRIEF_ABSENCE_S
         for entry in self._latest.values():
             entry.quiet_s += elapsed_s
-            entry.see(sighting := self.locate(entry.override))
-            if sighting is None:
+            local_target = self.locate(entry.override)
+            entry.see(local_target)
+            if local_target is None:
                 entry.absent_s += elapsed_s
-                if entry.absent_s > last_hour_s and (
+                # While the target may exist unnoticed, the last hour keeps starting again.
+                if entry.absent_s > last_hour_begins_s and (
                     not hears_all or self.is_undiscovered(entry.override)
                 ):
-                    entry.absent_s = last_hour_s
+                    entry.absent_s = last_hour_begins_s
                 continue
+
+            # A target that has just appeared or returned is announced at once.
             others_may_lack = entry.absent_s > 0 or not entry.was_in_use
             entry.was_in_use = True
             entry.absent_s = 0
             if others_may_lack or entry.quiet_s >= REFRESH_EVERY_S:
                 entry.quiet_s = 0
-                due.append(entry.override)
-        self._forget([name for name, it in self._latest.items() if it.absent_s >= ABSENT_S_MAX])
+                to_refresh.append(entry.override)
+
+        self._forget(
+            [target for target, entry in self._latest.items() if entry.absent_s >= ABSENT_S_MAX]
+        )
         self.save()
-        return due
+        return to_refresh
 
     def note_discovery(self, pool: PoolName) -> None:
-        """Look for the backends of `pool` now, as one may go and return between two reviews."""
+        """Check the backends of `pool` now, as one may go and return between two reviews."""
         for target, entry in self._latest.items():
-            if target[-2] == pool:
+            if target[-2] == pool:  # That is a backend state's pool, or a setting's scope.
                 entry.see(self.locate(entry.override))
 
     def save_ages(self) -> None:
-        """Write the ages if they have changed, so that restarts do not keep overrides alive."""
+        """Save for how long targets were missing, so that restarts do not keep overrides alive."""
         ages = tuple(
             _Age(
-                name, it.override.stamp_ms, it.was_in_use, it.absent_s, it.address, it.is_inherited
+                target,
+                entry.override.stamp_ms,
+                entry.was_in_use,
+                entry.absent_s,
+                entry.address,
+                entry.is_inherited,
             )
-            for name, it in self._latest.items()
+            for target, entry in self._latest.items()
         )
 
         def write() -> None:
@@ -391,18 +445,21 @@ class Overrides:
         self.disk.submit("ages", write)
 
     def save(self) -> None:
-        """Queue overrides that are not on disk yet; disk errors are logged, and fail no command."""
-        complaint = (
+        """Queue a write of the overrides if they have changed; an error is only logged."""
+        error_message = (
             "cannot save backend overrides; retrying, as this node would lose them if it stopped"
         )
 
-        def note(is_saved: bool) -> None:
-            self._is_saved &= is_saved
+        def on_written(is_saved: bool) -> None:
+            self._is_saved &= is_saved  # After a failure, the next call writes again.
 
         if not self._is_saved:
-            self._is_saved, latest = True, self.all()
+            self._is_saved = True
+            overrides = self.all()
             self.disk.submit(
-                "overrides", lambda: self._file.try_to_save(latest, _log.error, complaint), note
+                "overrides",
+                lambda: self._file.try_to_save(overrides, _log.error, error_message),
+                on_written,
             )
 
     def of(self, target: OverrideTarget) -> Override | None:
@@ -437,7 +494,8 @@ class Overrides:
     def known_in_use(self) -> list[Override]:
         """Return the overrides that were in use, or whose targets this node has or may discover.
 
-        A new stream gets only these; the others would never expire if sent.
+        Only these are sent on a new stream. The others would never expire if members kept sending
+        them to each other.
         """
         return [
             entry.override
@@ -449,5 +507,9 @@ class Overrides:
 
     def inherited(self) -> list[Override]:
         """Return the overrides in force for backends that may be other machines by now."""
-        found = (entry.override for entry in self._latest.values() if entry.is_inherited)
-        return [each for each in found if not is_reset(each) and self.locate(each) is not None]
+        candidates = (entry.override for entry in self._latest.values() if entry.is_inherited)
+        return [
+            override
+            for override in candidates
+            if not is_reset(override) and self.locate(override) is not None
+        ]

@@ -1,6 +1,6 @@
-"""Asks every node for its counts of the clients that the backends of a pool have served and failed.
+"""Asks every node how many clients each backend of a pool has served, and how many it has failed.
 
-The counts are cumulative, so whoever asks twice knows exactly what has happened in between.
+The counts are cumulative, so a caller that asks twice knows exactly what has happened in between.
 
 Spec: protocol/spec/broadcast.md, B60 and B61.
 """
@@ -20,15 +20,16 @@ class ResultsQuery(NamedTuple):
     """A request for `ResultsReport`s."""
 
     number: int
+    """The id of the query, which its reports repeat."""
     pool: PoolName
 
 
 class ResultsReport(NamedTuple):
-    """A part of the answer to the query with this number."""
+    """One page of a node's answer to the query with the id `number`."""
 
     number: int
     total: int
-    """The number of backends in all parts together."""
+    """The number of backends in all pages together."""
     backends: dict[str, Tally]
 
 
@@ -36,10 +37,11 @@ QUERY: Final = Topic("results-survey", ResultsQuery, in_lockdown=True)
 REPORT: Final = Topic("results-report", ResultsReport, in_lockdown=True)
 
 ByNode = dict[NodeName, dict[str, Tally]]
+"""The counts of each backend by its name, for each node."""
 
 
 class ResultsSurvey:
-    """This node's part in surveys of results, during one membership."""
+    """Asks the other nodes for their counts, and answers their queries, while this is a member."""
 
     def __init__(self, mesh: Mesh, here: Callable[[PoolName], Mapping[str, Tally]]) -> None:
         """Answer the other members from now on; `here` returns this node's counts."""
@@ -50,13 +52,19 @@ class ResultsSurvey:
         mesh.broadcasts.handle(REPORT, self._receive)
 
     async def ask(self, pool: PoolName) -> ByNode:
-        """Return the counts of the nodes that have answered in full."""
-        reports = await self._survey.ask(self._mesh, QUERY, lambda n: ResultsQuery(n, pool))
-        complete = {name: r.backends for name, r in reports.items() if len(r.backends) == r.total}
+        """Return the counts of this node, and of the nodes whose answers have arrived in full."""
+        reports = await self._survey.ask(
+            self._mesh, QUERY, lambda number: ResultsQuery(number, pool)
+        )
+        complete = {
+            name: report.backends
+            for name, report in reports.items()
+            if len(report.backends) == report.total
+        }
         return complete | {self._mesh.name: dict(self._here(pool))}
 
     def _answer(self, sender: NodeName, query: ResultsQuery) -> None:
-        """Send the reports, which arrive before the acknowledgement of the query."""
+        """Send this node's counts, which arrive before the acknowledgement of the query."""
         rows = self._here(query.pool)
         for page in paginate(rows.items()):
             report = ResultsReport(query.number, len(rows), dict(page))
@@ -66,4 +74,5 @@ class ResultsSurvey:
         if any(min(counts) < 0 for counts in report.backends.values()):
             raise ValueError("a number in the results of a backend is negative")
         answers = self._survey.answers_to(report.number)
+        # A node's first page becomes its answer, and later pages are added to that.
         answers.setdefault(sender, report).backends.update(report.backends)

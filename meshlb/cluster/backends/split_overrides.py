@@ -1,4 +1,4 @@
-"""The weights that operators have set for splits, as the cluster carries them.
+"""Reads the overrides by which operators change the weights of a split between pools.
 
 Spec: protocol/spec/replication.md, "Overrides".
 """
@@ -11,13 +11,14 @@ from meshlb.core.affinity.split import SplitOverride
 from meshlb.wire.messages import SettingOverride
 
 SPLIT: Final = Setting("split", SplitOverride)
-"""Its scope is the name of the split."""
+"""The setting for the weights of a split. An override's scope is the name of the split."""
 
 
 def split_override_of(override: SettingOverride) -> SplitOverride | None:
     """Return the weights in `override`; None if it is a reset, or does not fit its split."""
     value = SPLIT.value_of(override)
     try:
+        # A split is named after its pools, so this checks that the weights are for those pools.
         return value if value and read_weights(value.weights).name == override.scope else None
     except ValueError:
         return None
@@ -25,5 +26,5 @@ def split_override_of(override: SettingOverride) -> SplitOverride | None:
 
 def split_overrides(overrides: Overrides) -> dict[str, SplitOverride]:
     """Return the overrides in force, by the names of their splits."""
-    values = {each.scope: split_override_of(each) for each in overrides.settings(SPLIT)}
+    values = {override.scope: split_override_of(override) for override in overrides.settings(SPLIT)}
     return {name: value for name, value in values.items() if value is not None}

@@ -1,7 +1,8 @@
 """Asks every node for its current use of a backend, and has the backend's tunnels closed.
 
-The numbers of `loads` arrive unasked, and may be a second old. A script that is about to stop a
-backend needs fresh ones, and has to know which nodes have not answered. `BackendSurvey` gets both.
+The periodic reports of the module `loads` may be a second old. A script that is about to stop a
+backend needs fresh numbers, and has to know which nodes have not answered. `BackendSurvey` gets
+both.
 
 Spec: protocol/spec/broadcast.md, B41 to B44.
 """
@@ -16,13 +17,14 @@ from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
 WRITING_MAX: Final = 1_024
-"""The most rooms in `BackendUse.writing`, so that a report fits into one payload."""
+"""The most items in `BackendUse.writing`, so that a report fits into one payload."""
 
 
 class BackendQuery(NamedTuple):
     """A request for a `BackendReport`."""
 
     number: int
+    """The id of the query, which its reports repeat."""
     pool: PoolName
     backend: BackendName
 
@@ -33,26 +35,33 @@ class BackendUse(NamedTuple):
     state: str = ""
     """The state that the node shows; empty if it does not have the backend."""
     is_drained: bool = True
-    """Whether the node has been told to give it no new sessions."""
+    """Whether the node has been told to give the backend no new sessions."""
     in_flight: int = 0
     tunnels: int = 0
     waiting: int = 0
+    """The number of requests that are queued for the backend."""
     pins: int = 0
+    """The number of stick-table entries that point to the backend."""
     doubt: str = ""
-    """Why the node may have more than these numbers say; empty if it does not."""
+    """Why the node's real load may be higher than these numbers; empty if they are complete."""
     writing: tuple[int, ...] = ()
-    """The `position_of` rooms with unanswered writes; releases up to 0.6.1 send none."""
+    """The rooms (sessions that many clients share) with unanswered writes, each given as the
+    `position_of` its key. Releases up to 0.6.1 send none.
+    """
 
 
 class BackendReport(NamedTuple):
-    """The answer to the query with this number."""
+    """A node's answer to the query with the id `number`."""
 
     number: int
     use: BackendUse
 
 
 class TunnelOrder(NamedTuple):
-    """A command to close a backend's tunnels whose session's `position_of` is below `upto`."""
+    """A command to close some of a backend's tunnels, so that their sessions move gradually.
+
+    It covers the tunnels for whose session key `position_of` (0 to 65,535) is below `upto`.
+    """
 
     pool: PoolName
     backend: BackendName
@@ -69,13 +78,13 @@ class ClusterUse(NamedTuple):
 
     answers: dict[NodeName, BackendUse]
     missing: dict[NodeName, str]
-    """The nodes whose numbers are unknown, with the reasons."""
+    """The numbers of the nodes that have answered without a `doubt`."""
     older: tuple[NodeName, ...]
     """The nodes in `missing` whose release cannot answer."""
 
 
 class BackendSurvey:
-    """This node's part in surveys, during one membership."""
+    """Surveys the use of a backend at all nodes, and answers their surveys, while a member."""
 
     def __init__(
         self,
@@ -100,18 +109,29 @@ class BackendSurvey:
 
     async def ask(self, backend: BackendId) -> ClusterUse:
         """Return each node's requests, tunnels and pins at `backend`."""
-        reports = await self._survey.ask(self._mesh, QUERY, lambda n: BackendQuery(n, *backend))
+        reports = await self._survey.ask(
+            self._mesh, QUERY, lambda number: BackendQuery(number, *backend)
+        )
         reports[self._mesh.name] = self._here(backend)
+
+        # Give each node a reason why its numbers are unknown; later lines overrule earlier ones. A
+        # live node that has answered gets its `doubt`, which is empty if its numbers are complete.
         live = [member.name for member in self._mesh.proxies() if member.is_live]
-        older = tuple(self._mesh.lacking(Feature.DRAIN))
-        missing = dict.fromkeys(live, SILENT) | unreachable_nodes(self._mesh)
-        missing |= dict.fromkeys(older, "its release is too old to report this")
-        missing |= {name: use.doubt for name, use in reports.items() if name in live}
-        answers = {name: reports[name] for name in sorted(missing) if not missing[name]}
-        return ClusterUse(answers, {name: why for name, why in missing.items() if why}, older)
+        too_old = tuple(self._mesh.lacking(Feature.DRAIN))
+        reasons = dict.fromkeys(live, SILENT) | unreachable_nodes(self._mesh)
+        reasons |= dict.fromkeys(too_old, "its release is too old to report this")
+        reasons |= {name: use.doubt for name, use in reports.items() if name in live}
+
+        answers = {name: reports[name] for name in sorted(reasons) if not reasons[name]}
+        return ClusterUse(
+            answers, {name: reason for name, reason in reasons.items() if reason}, too_old
+        )
 
     def close_tunnels(self, backend: BackendId, upto: int) -> None:
-        """Send a `TunnelOrder` to all nodes; the next one makes up for one that is lost."""
+        """Have all nodes close the backend's tunnels below the position `upto`; see `TunnelOrder`.
+
+        The command is not acknowledged: the next one makes up for one that is lost.
+        """
         self._mesh.best_effort.post(CLOSE, TunnelOrder(*backend, upto))
         self._close(backend, upto)
 

@@ -1,1 +1,1 @@
-"""The stick table of a member: claims, replication and repair."""
+"""A member's stick table: how its entries (pins) are agreed on, replicated and repaired."""

@@ -1,20 +1,24 @@
-"""Anti-entropy: finds and repairs what replication has missed.
+"""Anti-entropy for the stick table: finds and repairs the pins that replication has missed.
 
-A *digest* has the checksum of a node's table, and how far the node has read each replication log. A
-*bucket* is a range of keys. `RepairSchedule` sends digests, chooses the peer with which to compare
-tables, and records when that was last done and how many keys differed. `ComparisonClient` runs at
-the node that starts a comparison, and `ComparisonServer` at its peer:
+Each node regularly sends its peers a `Digest`, which has the checksum of its table and says how far
+it has read each member's replication log. If something is missing, two nodes compare their tables.
+For that the keys are divided into 4,096 ranges, called buckets, each with its own checksum.
+
+`RepairSchedule` sends digests, chooses the peer with which to compare tables, and records when that
+was last done and how many keys differed. `ComparisonClient` runs at the node that starts a
+comparison, and `ComparisonServer` at its peer:
 
     client ──▶ server  BucketHashes: the checksums of all 4,096 buckets
     client ◀── server  BucketsDiffering: those that differ, with the hashes of their live records
     client ──▶ server  BucketKeys: key and hash of each live record of a bucket that still differs
     client ◀── server  BucketPins: pins that the client lacks, and keys that the server lacks
 
-The merge decides which of two pins wins. Pins that the server lacks go into the client's
+The usual merge decides which of two pins wins. Pins that the server lacks go into the client's
 replication log, and so reach every member. Each step is bounded: a round of the member's loop reads
-about `SCAN_PINS` records, and a peer without room in its stream waits.
+about `SCAN_PINS` records, and nothing is read for a peer whose send buffer is full.
 
-All methods are called within a round of the member's loop; all times are table time.
+All methods are called within a round of the member's loop. All times are table time, the clock by
+which pins expire (see `meshlb.core.pins.pin`).
 
 Spec: protocol/spec/replication.md, "Digests", "Comparisons" and "Coming back".
 """
@@ -70,10 +74,12 @@ DIGEST_PEERS_MAX: Final = 3
 """The number of peers that get a digest at a time; the others get theirs in the next round."""
 
 EQUAL_DIGESTS_MAX: Final = 3
-"""After this many equal digests, a peer with an equal table gets only every third one."""
+"""After this many identical digests, a peer with an equal table gets only every third digest."""
 
 FEW_PEERS_MAX: Final = 9
-"""With more peers no digest is skipped: peers take turns, and longer pauses would raise alerts."""
+"""The most peers at which identical digests are skipped. With more peers, each already waits for
+its turn, and still longer pauses would raise alerts.
+"""
 
 COMPARE_EVERY_S: Final = 30.0
 """How often this node compares its table with the peer whose last comparison is the oldest."""
@@ -92,7 +98,7 @@ SCAN_PINS: Final = 512
 
 RepairMessage = Digest | BucketHashes | BucketsDiffering | BucketKeys | BucketPins
 Positions = dict[NodeName, tuple[BootId, int]]
-"""How far each member's log was read: its boot id, and the last sequence number."""
+"""How far the replication log of each member was read, as (boot id, last sequence number)."""
 Records = list[tuple[SessionKey, Pin]]
 
 
@@ -113,46 +119,57 @@ class OwnComparison:
     peer: NodeName
     request: int
     claimed: tuple[BootId, int] | None
-    """The end of the peer's log at the start; the comparison fetches everything up to there."""
+    """The end of the peer's own log when the comparison began, as (boot id, sequence number).
+
+    The comparison fetches everything up to there. None if the peer had not sent a digest yet.
+    """
     vector: Positions
     """How much of the other logs the peer had merged at the start; after the comparison, this node
     has that too."""
     began_at: float
     heard_at: float
+    """When the peer last showed a sign of life; the time-out counts from then."""
     sent_at: float
+    """When this node last sent the keys of a bucket; see `KEEPALIVE_S`."""
     differing: int = 0
     """The number of differing keys found so far."""
     told: int = 0
-    """The number of buckets that the peer has named; any beyond `BUCKETS` are ignored."""
+    """The number of differing buckets that the peer has listed; any beyond `BUCKETS` are ignored.
+    """
     todo: deque[tuple[BucketNumber, int]] = field(default_factory=deque)
     """The buckets still to check, each with the peer's hash of its live records."""
     has_all: bool = False
-    """Whether the peer has named all buckets that differ."""
+    """Whether the peer has listed all buckets that differ."""
     has_client_done: bool = False
     """Whether this node has sent its final, empty `BucketKeys`."""
     ranges_open: int = 0
-    """The number of `BucketKeys` that the peer has yet to answer."""
+    """The number of `BucketKeys` messages that the peer has yet to answer."""
 
 
 class RepairSchedule:
-    """Schedules digests and comparisons, and keeps what is known of each peer's table."""
+    """Schedules digests and comparisons, and tracks how each peer's table relates to this one."""
 
     def __init__(self, table: LocalTable, replication: Replication, ahead_s: float) -> None:
-        """Start without peers; table time is `ahead_s` ahead of the clock of the `ticks`."""
+        """Start without peers; `ahead_s` is how far table time is ahead of the loop's clock."""
         self._me = table.name
         self._ahead_s = ahead_s
         self._buckets = table.store.buckets
         self._streams = table.streams
         self._replication = replication
         self._vector = VersionVector()
+        """How far each peer has read the logs of other members, according to its digests."""
         self._client = ComparisonClient(table, replication, self._client_done)
         self._server = ComparisonServer(table, self._server_done)
         self._peers: dict[NodeName, dict[NodeName, Position]] = {}
-        """The linked peers in the order of their next digests, with the positions last sent."""
+        """The connected peers, in the order in which they get their next digests. Each maps to the
+        log positions that it was last sent, by the name of the log's owner.
+        """
         self._repeated: dict[NodeName, tuple[object, int]] = {}
-        """The contents of the latest digest for each peer, and how often they were unchanged."""
+        """For each peer, the log end and table checksum in its latest digest, and how many digests
+        in a row have repeated them.
+        """
         self._claimed: dict[NodeName, tuple[BootId, int]] = {}
-        """The end of each peer's log, by its latest digest."""
+        """The end of each peer's own log, as (boot id, sequence number), from its latest digest."""
         self._missed_from: set[NodeName] = set()
         """Peers with log entries that this node has missed."""
         self._unknown: set[NodeName] = set()
@@ -171,15 +188,19 @@ class RepairSchedule:
         self.on_met: Callable[[NodeName], None] = lambda peer: None
         """Called with a peer once it has, or is being sent, everything in this node's table."""
         self._digest_at = math.inf
+        """When digests are next sent. This and the next three deadlines are infinite if unset."""
         self._compare_at = math.inf
+        """When the next periodic comparison starts."""
         self._work_at = math.inf
+        """When the comparisons that are under way take their next step."""
         self._expedite_at = math.inf
+        """When the peers in `_awaited` get their next extra digest."""
 
     # Streams -----------------------------------------------------------------------------
 
     def opened(self, peer: NodeName, now: float) -> None:
         """Start sending digests to `peer`, which has a new stream."""
-        self.closed(peer)
+        self.closed(peer)  # Discard what is left of an earlier stream.
         self._peers[peer] = {}
         self._unknown.add(peer)
         self._digest_at = min(self._digest_at, now + DIGEST_EVERY_S)
@@ -200,7 +221,7 @@ class RepairSchedule:
         self._server.closed(peer)
 
     def sync(self) -> dict[NodeName, LastComparison]:
-        """Return the latest comparison with each linked peer, if there was one."""
+        """Return the latest comparison with each connected peer, if there was one."""
         return {peer: self._sync[peer] for peer in self._peers if peer in self._sync}
 
     def is_linked(self, peer: NodeName) -> bool:
@@ -208,7 +229,10 @@ class RepairSchedule:
         return peer in self._peers
 
     def has_just_compared(self, peer: NodeName, *, since: float) -> bool:
-        """Return whether our last complete comparison began with `peer` at `since` or later."""
+        """Return whether this node's last complete comparison was with `peer`, and is recent.
+
+        It is recent if it began at the time `since` or later.
+        """
         return self._last_own[0] == peer and self._last_own[1] >= since
 
     # Time --------------------------------------------------------------------------------
@@ -218,7 +242,7 @@ class RepairSchedule:
         if not self._peers:
             return math.inf
         if self._work_at == self._expedite_at == math.inf and self._digest_at <= self._compare_at:
-            return self._digest_at  # This is the usual case, and each round asks twice.
+            return self._digest_at  # A shortcut for the usual case; this runs twice a round.
         return min(self._digest_at, self._compare_at, self._work_at, self._expedite_at)
 
     def handle_timer(self, now: float) -> None:
@@ -228,6 +252,8 @@ class RepairSchedule:
         if now >= self._expedite_at:
             self._expedite_all(now)
         if now >= self._digest_at:
+            # Align the digests with the process's other periodic work, to save wake-ups. Those
+            # ticks are on the loop's clock, not in table time.
             self._digest_at = next_tick(now - self._ahead_s, DIGEST_EVERY_S) + self._ahead_s
             self._client.give_up_stalled(now)
             self._server.give_up_stalled(now)
@@ -239,14 +265,16 @@ class RepairSchedule:
             self._compare_with_the_least_known(now)
 
     def postpone(self, lag_s: float, now: float) -> None:
-        """Extend the time-outs of comparisons by `lag_s`, the delay of this process."""
-        for peer, until in self._awaited.items():
-            self._awaited[peer] = min(until + lag_s, now + EXPEDITED_S_MAX)
+        """Extend the time-outs of comparisons by `lag_s`, for which this process was held up."""
+        for peer, deadline in self._awaited.items():
+            self._awaited[peer] = min(deadline + lag_s, now + EXPEDITED_S_MAX)
         self._client.postpone(lag_s, now)
         self._server.postpone(lag_s, now)
 
     def _work(self, now: float) -> None:
+        """Let all comparisons take one bounded step, and schedule the next step if needed."""
         self._work_at = math.inf
+        # Once this node has received its table, it knows the checksums that these peers asked for.
         if not self._replication.is_receiving:
             for peer, message in self._postponed.items():
                 self._server.begin(peer, message, now)
@@ -264,19 +292,26 @@ class RepairSchedule:
         return self._client.is_busy
 
     def expedite(self, peer: NodeName, now: float) -> None:
-        """Send digests to `peer` at once and often, as new pins wait for its `on_met`."""
+        """Send digests to `peer` at once and often, to get the two tables compared soon.
+
+        New pins wait until `on_met` is called for `peer`, for at most `EXPEDITED_S_MAX`.
+        """
         self._awaited[peer] = now + EXPEDITED_S_MAX
         self._expedite_at = now
 
     def _expedite_all(self, now: float) -> None:
-        for peer, until in list(self._awaited.items()):
-            if now >= until:
+        """Send another digest to each peer in `_awaited`, or stop waiting at its deadline."""
+        for peer, deadline in list(self._awaited.items()):
+            if now >= deadline:
                 _log.warning("timed out comparing stick tables with a peer", peer=peer)
                 self._met(peer)
             else:
                 self._send_digest(peer)
-        is_unplaced = any(self._replication.log_end(peer) is None for peer in self._awaited)
-        wait_s = WORK_EVERY_S if is_unplaced else EXPEDITED_EVERY_S
+
+        # A peer gets no digest until it has reported its position in this node's log, so try again
+        # sooner in that case.
+        lacks_position = any(self._replication.log_end(peer) is None for peer in self._awaited)
+        wait_s = WORK_EVERY_S if lacks_position else EXPEDITED_EVERY_S
         self._expedite_at = now + wait_s if self._awaited else math.inf
 
     def _met(self, peer: NodeName) -> None:
@@ -293,6 +328,11 @@ class RepairSchedule:
         return has_begun
 
     def _compare_where_missed(self, now: float) -> None:
+        """Start a comparison with a peer that has merged log entries which this node has missed.
+
+        Entries of the peer's own log come first. Otherwise choose a peer that stays ahead in the
+        log of a member to which this node has no stream.
+        """
         peer = min(self._missed_from, default=None) or self._vector.ahead(
             self._replication.positions(), linked=self._peers, me=self._me, now=now
         )
@@ -300,63 +340,91 @@ class RepairSchedule:
             self.compare(peer, now)
 
     def _compare_with_the_least_known(self, now: float) -> None:
-        never = LastComparison(-math.inf, 0)
-        known = {peer: self._sync.get(peer, never) for peer in self._peers.keys() - self._alike}
-        if known:
-            self.compare(min(known, key=lambda peer: (known[peer].as_of, peer)), now)
+        """Compare with the peer whose last comparison is the oldest, skipping equal tables."""
+        never_compared = LastComparison(-math.inf, 0)
+        candidates = {
+            peer: self._sync.get(peer, never_compared) for peer in self._peers.keys() - self._alike
+        }
+        if candidates:
+            self.compare(min(candidates, key=lambda peer: (candidates[peer].as_of, peer)), now)
 
     def _client_done(self, asked: OwnComparison, now: float) -> None:
         """Note that this node's table now holds all that the peer's held at the start."""
         self._unknown.discard(asked.peer)
         self._last_own = asked.peer, asked.began_at
         keep_newest(self._sync, asked.peer, LastComparison(now, asked.differing), PEERS_MAX)
+
+        # The log entries that the peer had merged at the start now count as merged here too.
         self._vector.cover(asked.vector)
         if asked.claimed is not None:
             self._replication.filled(asked.peer, *asked.claimed)
             self._missed_from.discard(asked.peer)
         self._met(asked.peer)
         self.on_compared(asked.peer)
+
+        # Only one comparison runs at a time, so an expedited peer may have been waiting for this
+        # one to end. Of two nodes, the one with the lower name starts the comparison.
         for peer in self._awaited:
             if peer in self._claimed and peer in self._unknown and self._me < peer:
                 self.compare(peer, now)
 
-    def _server_done(self, peer: NodeName, differing: int, now: float) -> None:
+    def _server_done(self, peer: NodeName, differing_keys: int, now: float) -> None:
         self._unknown.discard(peer)
-        keep_newest(self._sync, peer, LastComparison(now, differing), PEERS_MAX)
+        keep_newest(self._sync, peer, LastComparison(now, differing_keys), PEERS_MAX)
         self._met(peer)
 
     # Digests -----------------------------------------------------------------------------
 
     def _send_digest(self, peer: NodeName) -> None:
-        told = self._peers.pop(peer)
-        self._peers[peer] = told  # Move `peer` to the end of the order.
+        """Send `peer` a digest, unless it can be skipped because nothing has changed for long."""
+        sent_positions = self._peers.pop(peer)
+        self._peers[peer] = sent_positions  # Move `peer` to the end of the order.
         log_end = self._replication.log_end(peer)
         if log_end is None:
-            return  # `peer` has not yet said where its copy of this log continues.
-        news = []
+            return  # `peer` has not yet reported how far it has read this node's log.
+
+        # A digest has only those positions in other members' logs that `peer` was not sent yet.
+        new_positions = []
         for origin, ack in self._replication.positions().items():
             position = Position(origin, ack.boot_id, ack.seq)
-            if origin != peer and told.get(origin) != position:
-                news.append(position)
-        del news[POSITIONS_PER_MESSAGE_MAX:]
-        told.update((position.origin, position) for position in news)
-        for origin in told.keys() - self._replication.positions().keys() if news else ():
-            del told[origin]
-        total = None if self._replication.is_receiving else self._buckets.total
+            if origin != peer and sent_positions.get(origin) != position:
+                new_positions.append(position)
+        del new_positions[POSITIONS_PER_MESSAGE_MAX:]
+        sent_positions.update((position.origin, position) for position in new_positions)
+        if new_positions:
+            # Forget the logs that this node no longer tracks.
+            for origin in sent_positions.keys() - self._replication.positions().keys():
+                del sent_positions[origin]
+
+        # While this node is receiving a table, it does not know its checksum.
+        table_checksum = None if self._replication.is_receiving else self._buckets.total
         self._replication.acknowledge(peer)
-        before, times = self._repeated.get(peer, (None, 0))
-        is_same = before == (log_end, total) and total is not None and not news
-        times = times + 1 if is_same and peer in self._alike and peer not in self._awaited else 0
-        self._repeated[peer] = (log_end, total), times
-        is_due = times < EQUAL_DIGESTS_MAX or times % EQUAL_DIGESTS_MAX == 0
+
+        # Count the identical digests in a row, but only to a peer whose table is equal, and for
+        # which no new pins wait.
+        previous_digest, repeats = self._repeated.get(peer, (None, 0))
+        is_repeat = (
+            previous_digest == (log_end, table_checksum)
+            and table_checksum is not None
+            and not new_positions
+        )
+        may_skip = is_repeat and peer in self._alike and peer not in self._awaited
+        repeats = repeats + 1 if may_skip else 0
+        self._repeated[peer] = (log_end, table_checksum), repeats
+
+        is_due = repeats < EQUAL_DIGESTS_MAX or repeats % EQUAL_DIGESTS_MAX == 0
         if is_due or len(self._peers) > FEW_PEERS_MAX:
-            self._streams.send(peer, Digest(*log_end, total, tuple(news)))
+            self._streams.send(peer, Digest(*log_end, table_checksum, tuple(new_positions)))
 
     def _receive_digest(self, peer: NodeName, digest: Digest, now: float) -> None:
+        """Record what a digest says about `peer`, and start a comparison if it calls for one."""
         self._vector.update(peer, digest.positions)
         self._claimed[peer] = (digest.boot_id, digest.seq)
+        # A peer without a checksum is still receiving its table, and cannot answer a comparison
+        # yet. It is alive though, so the comparison has not stalled.
         if digest.table is None and self._client.wait_longer(peer, now):
             self._replication.heard(peer, now)
+
         if digest.table == self._buckets.total:
             keep_newest(self._sync, peer, LastComparison(now, 0), PEERS_MAX)
             self._alike.add(peer)
@@ -364,11 +432,15 @@ class RepairSchedule:
             self._met(peer)
         else:
             self._alike.discard(peer)
-            # Each table may contain pins from disk that were never in its node's log.
+            # Each table may contain pins from disk that were never in its node's log. So compare
+            # once on each stream; the node with the lower name starts that.
             if peer in self._unknown and self._me < peer and digest.table is not None:
                 self.compare(peer, now)
-        read = self._replication.position(peer)
-        if digest.seq > (read.seq if read.boot_id == digest.boot_id else 0):
+
+        # The peer has sent its log up to `digest.seq`. If less was merged here, entries were lost.
+        position = self._replication.position(peer)
+        merged_seq = position.seq if position.boot_id == digest.boot_id else 0
+        if digest.seq > merged_seq:
             self._missed_from.add(peer)
             self.compare(peer, now)
         else:
@@ -377,7 +449,7 @@ class RepairSchedule:
     # Messages from peers -----------------------------------------------------------------
 
     def receive(self, peer: NodeName, message: RepairMessage, now: float) -> None:
-        """Handle a message of a linked peer; the pins in it have already been merged."""
+        """Handle a message from a connected peer; the pins in it have already been merged."""
         if peer not in self._peers:
             return
         match message:
@@ -400,8 +472,9 @@ class RepairSchedule:
 
 
 KEEPALIVE_S: Final = 2.0
-"""How often the keys of a bucket are sent even if it is equal, so that neither side takes a long
-comparison for a stalled one."""
+"""How often the keys of a bucket are sent even if that bucket is equal on both sides, so that
+neither side mistakes a long comparison for a stalled one.
+"""
 
 RECEIVING_S_MAX: Final = 60.0
 """How long a comparison waits for a peer that is still receiving its own, perhaps large, table."""
@@ -414,11 +487,11 @@ RANGES_OPEN_MAX: Final = 16
 """The number of key ranges that may be waiting for the peer's answer."""
 
 PAGE_PINS: Final = 32
-"""The number of records in the first page of a bucket; later pages are larger."""
+"""The number of records that the first read of a bucket fetches; later reads fetch more."""
 
 
 class ComparisonClient:
-    """The comparison that this node has started; at most one at a time."""
+    """Runs the comparisons that this node starts, at most one at a time."""
 
     def __init__(
         self,
@@ -434,6 +507,7 @@ class ComparisonClient:
         self._on_done = on_done
         self._current: OwnComparison | None = None
         self._requests = 0
+        """The number of comparisons started so far, which is also the latest one's request id."""
 
     @property
     def is_busy(self) -> bool:
@@ -443,17 +517,26 @@ class ComparisonClient:
     @property
     def has_work(self) -> bool:
         """Whether `advance` has something to do; if not, the peer has to answer first."""
-        asked = self._current
-        return asked is not None and bool(asked.todo) and asked.ranges_open < RANGES_OPEN_MAX
+        comparison = self._current
+        return (
+            comparison is not None
+            and bool(comparison.todo)
+            and comparison.ranges_open < RANGES_OPEN_MAX
+        )
 
     def begin(
         self, peer: NodeName, claimed: tuple[BootId, int] | None, vector: Positions, now: float
     ) -> bool:
-        """Start a comparison with `peer`; return False if another one is under way."""
+        """Start a comparison with `peer`; return False if another one is under way.
+
+        `claimed` and `vector` are from the peer's digests; see `OwnComparison`.
+        """
         if self._current is not None:
             return False
         self._requests += 1
-        self._current = OwnComparison(peer, self._requests, claimed, vector, now, now, now)
+        self._current = OwnComparison(
+            peer, self._requests, claimed, vector, began_at=now, heard_at=now, sent_at=now
+        )
         self._counters.comparisons += 1
         self._streams.send(peer, BucketHashes(self._requests, self._store.buckets.checksums()))
         return True
@@ -464,15 +547,22 @@ class ComparisonClient:
             self._current = None
 
     def wait_longer(self, peer: NodeName, now: float) -> bool:
-        """Extend the time-out of a comparison with `peer`; return whether it was extended."""
-        asked = self._current
-        if asked is None or asked.peer != peer or now > asked.began_at + RECEIVING_S_MAX:
+        """Restart the time-out of the comparison with `peer`, which is still receiving its table.
+
+        Return False if there is no such comparison, or it began more than `RECEIVING_S_MAX` ago.
+        """
+        comparison = self._current
+        if (
+            comparison is None
+            or comparison.peer != peer
+            or now > comparison.began_at + RECEIVING_S_MAX
+        ):
             return False
-        asked.heard_at = now
+        comparison.heard_at = now
         return True
 
     def postpone(self, lag_s: float, now: float) -> None:
-        """Wait `lag_s` longer for the peer."""
+        """Extend the time-out by `lag_s`, for which this process was held up."""
         if self._current is not None:
             self._current.heard_at = min(self._current.heard_at + lag_s, now)
 
@@ -482,71 +572,93 @@ class ComparisonClient:
             self._current = None
 
     def receive(self, peer: NodeName, message: BucketsDiffering | BucketPins, now: float) -> None:
-        """Handle an answer; the pins in it have already been merged."""
-        asked = self._current
-        if asked is None or (asked.peer, asked.request) != (peer, message.request):
+        """Handle an answer from the comparison's server; its pins have already been merged."""
+        comparison = self._current
+        if comparison is None or (comparison.peer, comparison.request) != (peer, message.request):
+            # This answer belongs to a comparison that has ended or was given up.
             return
-        asked.heard_at = now
+        comparison.heard_at = now
         if isinstance(message, BucketsDiffering):
-            room = BUCKETS - asked.told
-            asked.todo.extend(islice(zip(message.buckets, message.hashes, strict=False), room))
-            asked.told += min(len(message.buckets), room)
-            asked.has_all |= message.last
+            buckets_left = BUCKETS - comparison.told
+            comparison.todo.extend(
+                islice(zip(message.buckets, message.hashes, strict=False), buckets_left)
+            )
+            comparison.told += min(len(message.buckets), buckets_left)
+            comparison.has_all |= message.last
         else:
-            self._repair(asked, message)
-        self._finish_if_done(asked, now)
+            self._repair(comparison, message)
+        self._finish_if_done(comparison, now)
 
     def advance(self, now: float) -> None:
         """Send the keys of the next buckets that still differ."""
-        asked = self._current
-        if asked is None:
+        comparison = self._current
+        if comparison is None:
             return
-        read = 0
-        while asked.todo and read < SCAN_PINS and asked.ranges_open < RANGES_OPEN_MAX:
-            if not self._streams.accepts_more(asked.peer):
+        records_read = 0
+        while (
+            comparison.todo
+            and records_read < SCAN_PINS
+            and comparison.ranges_open < RANGES_OPEN_MAX
+        ):
+            if not self._streams.accepts_more(comparison.peer):
                 break
-            bucket, theirs = asked.todo.popleft()
+            bucket, peer_hash = comparison.todo.popleft()
             records = _live(self._store, bucket, now)
-            read += len(records) + 1
-            if live_hash(records, now) != theirs or now >= asked.sent_at + KEEPALIVE_S:
-                asked.sent_at = now
-                self._send_keys(asked, bucket, records)
-        self._finish_if_done(asked, now)
+            records_read += (
+                len(records) + 1
+            )  # An empty bucket counts too, so that the loop is bounded.
+            if live_hash(records, now) != peer_hash or now >= comparison.sent_at + KEEPALIVE_S:
+                comparison.sent_at = now
+                self._send_keys(comparison, bucket, records)
+        self._finish_if_done(comparison, now)
 
     def _send_keys(self, asked: OwnComparison, bucket: BucketNumber, records: Records) -> None:
-        """Send the keys of a bucket, in ranges that cover all of it."""
-        first, final = bucket_range(bucket)
-        parts = range(0, max(1, len(records)), KEYS_PER_MESSAGE_MAX)
-        for start in parts:
-            part = records[start : start + KEYS_PER_MESSAGE_MAX]
-            is_final = start == parts[-1]
-            upto = final if is_final else part[-1][0]
-            keys = tuple(KeyHash(key, record_hash(key, pin)) for key, pin in part)
-            self._streams.send(asked.peer, BucketKeys(asked.request, first, upto, keys, last=False))
+        """Send the keys and hashes of a bucket's `records`, in key ranges that cover the bucket."""
+        range_start, bucket_end = bucket_range(bucket)
+        # An empty bucket needs one message as well, as the peer may have pins in it.
+        batch_starts = range(0, max(1, len(records)), KEYS_PER_MESSAGE_MAX)
+        for start in batch_starts:
+            batch = records[start : start + KEYS_PER_MESSAGE_MAX]
+            is_last_batch = start == batch_starts[-1]
+            range_end = (
+                bucket_end if is_last_batch else batch[-1][0]
+            )  # The last key of this message's range.
+            keys = tuple(KeyHash(key, record_hash(key, pin)) for key, pin in batch)
+            self._streams.send(
+                asked.peer, BucketKeys(asked.request, range_start, range_end, keys, last=False)
+            )
             asked.ranges_open += 1
-            if not is_final:
-                first = _after(upto)
+            if not is_last_batch:
+                range_start = _after(range_end)
 
     def _repair(self, asked: OwnComparison, message: BucketPins) -> None:
         """Replicate the pins that the peer lacks, and those that have won against the peer's."""
-        found = len(message.pins) + len(message.wanted)
-        asked.differing += found
-        self._counters.keys_repaired += found
-        asked.ranges_open -= message.last
+        differing_keys = len(message.pins) + len(message.wanted)
+        asked.differing += differing_keys
+        self._counters.keys_repaired += differing_keys
+        if message.last:  # The answer for one key range may take several messages.
+            asked.ranges_open -= 1
+
+        # The peer's pins are already merged, so a pin that still differs here has won.
         for record in message.pins:
-            mine = self._store.get(record.key)
-            if mine is not None and _identity(mine) != _identity(record):
-                self._replication.append(record.key, mine)
+            local_pin = self._store.get(record.key)
+            if local_pin is not None and _identity(local_pin) != _identity(record):
+                self._replication.append(record.key, local_pin)
         for key in message.wanted:
-            mine = self._store.get(key)
-            if mine is not None:
-                self._replication.append(key, mine)
+            local_pin = self._store.get(key)
+            if local_pin is not None:
+                self._replication.append(key, local_pin)
 
     def _finish_if_done(self, asked: OwnComparison, now: float) -> None:
+        """Once all differing buckets are handled, tell the peer, and then await its answers.
+
+        The comparison ends when every message has been answered, including that last one.
+        """
         if not asked.has_all or asked.todo:
             return
         if not asked.has_client_done:
             asked.has_client_done = True
+            # The final message has to carry a key range, although that range is not compared.
             first, _ = bucket_range(BucketNumber(0))
             self._streams.send(asked.peer, BucketKeys(asked.request, first, first, (), last=True))
             asked.ranges_open += 1
@@ -561,14 +673,17 @@ class _PeerComparison:
 
     request: int
     heard_at: float
+    """When the peer last sent a message or was sent hashes; the time-out counts from then."""
     todo: deque[BucketNumber]
+    """The differing buckets whose hashes have yet to be sent."""
     is_told: bool = False
     """Whether the hashes of all differing buckets have been sent."""
     differing: int = 0
+    """The number of differing keys found so far."""
 
 
 class ComparisonServer:
-    """The comparisons that peers have started with this node."""
+    """Answers the comparisons that peers start with this node."""
 
     def __init__(self, table: LocalTable, on_done: Callable[[NodeName, int, float], None]) -> None:
         """After each comparison, call `on_done(peer, number of differing keys, time)`."""
@@ -580,93 +695,114 @@ class ComparisonServer:
     @property
     def has_work(self) -> bool:
         """Whether `advance` has something to do."""
-        return any(not served.is_told for served in self._served.values())
+        return any(not comparison.is_told for comparison in self._served.values())
 
     def begin(self, peer: NodeName, message: BucketHashes, now: float) -> None:
-        """Start to serve a comparison for `peer`."""
+        """Start to serve a comparison for `peer`, in place of any earlier one of that peer.
+
+        The request is ignored if it is malformed, or if `SERVED_MAX` other peers are being served.
+        """
         if len(message.hashes) != BUCKETS:
             return
         if peer in self._served or len(self._served) < SERVED_MAX:
-            todo = deque(self._store.buckets.differing(message.hashes))
-            self._served[peer] = _PeerComparison(message.request, now, todo)
+            differing_buckets = deque(self._store.buckets.differing(message.hashes))
+            self._served[peer] = _PeerComparison(message.request, now, differing_buckets)
 
     def closed(self, peer: NodeName) -> None:
         """End the comparison with `peer`, as its stream has closed."""
         self._served.pop(peer, None)
 
     def postpone(self, lag_s: float, now: float) -> None:
-        """Wait `lag_s` longer for the peers."""
-        for served in self._served.values():
-            served.heard_at = min(served.heard_at + lag_s, now)
+        """Extend the time-outs by `lag_s`, for which this process was held up."""
+        for comparison in self._served.values():
+            comparison.heard_at = min(comparison.heard_at + lag_s, now)
 
     def give_up_stalled(self, now: float) -> None:
         """End the comparisons whose peers are silent."""
-        for peer, served in list(self._served.items()):
-            if now - served.heard_at > COMPARE_STALL_S:
+        for peer, comparison in list(self._served.items()):
+            if now - comparison.heard_at > COMPARE_STALL_S:
                 del self._served[peer]
 
     def advance(self, now: float) -> None:
-        """Send the hashes of some of the buckets that differ."""
-        read = 0
-        for peer, served in self._served.items():
-            if not served.is_told and read < SCAN_PINS and self._streams.accepts_more(peer):
-                read += self._send_hashes(peer, served, now)
-                served.heard_at = now  # The peer need not answer hashes that equal its own.
+        """Send the peers the hashes of the next buckets that differ, as far as one round allows."""
+        records_read = 0
+        for peer, comparison in self._served.items():
+            if (
+                not comparison.is_told
+                and records_read < SCAN_PINS
+                and self._streams.accepts_more(peer)
+            ):
+                records_read += self._send_hashes(peer, comparison, now)
+                comparison.heard_at = now  # The peer need not answer hashes that equal its own.
 
-    def _send_hashes(self, peer: NodeName, served: _PeerComparison, now: float) -> int:
+    def _send_hashes(self, peer: NodeName, comparison: _PeerComparison, now: float) -> int:
         """Send the hashes of the next buckets; return how many records were read."""
         buckets: list[BucketNumber] = []
         hashes: list[Hash64] = []
-        read = 0
-        while served.todo and read < SCAN_PINS:
-            bucket = served.todo.popleft()
+        records_read = 0
+        while comparison.todo and records_read < SCAN_PINS:
+            bucket = comparison.todo.popleft()
             records = _live(self._store, bucket, now)
-            read += len(records) + 1
+            records_read += (
+                len(records) + 1
+            )  # An empty bucket counts too, so that the loop is bounded.
             buckets.append(bucket)
             hashes.append(live_hash(records, now))
-        served.is_told = not served.todo
-        told = BucketsDiffering(served.request, tuple(buckets), tuple(hashes), served.is_told)
-        self._streams.send(peer, told)
-        return read
+        comparison.is_told = not comparison.todo
+        message = BucketsDiffering(
+            comparison.request, tuple(buckets), tuple(hashes), comparison.is_told
+        )
+        self._streams.send(peer, message)
+        return records_read
 
     def answer(self, peer: NodeName, asked: BucketKeys, now: float) -> None:
-        """Send the differences in a range, or acknowledge the end of the comparison."""
-        served = self._served.get(peer)
-        if served is None or served.request != asked.request:
+        """Answer with the differences in a key range, or acknowledge the end of the comparison."""
+        comparison = self._served.get(peer)
+        if comparison is None or comparison.request != asked.request:
             return
-        served.heard_at = now
+        comparison.heard_at = now
+
         if bucket_of(asked.first) != bucket_of(asked.final):
-            del self._served[peer]  # Such a range might be the whole table.
+            # A range must stay within one bucket, or one message could cause a whole table scan.
+            del self._served[peer]
             return
         if asked.last:
             del self._served[peer]
             self._streams.send(peer, BucketPins(asked.request, (), (), last=True))
-            self._on_done(peer, served.differing, now)
+            self._on_done(peer, comparison.differing, now)
             return
-        pins, wanted = self._difference(asked, now)
-        served.differing += len(pins) + len(wanted)
+
+        pins, wanted_keys = self._difference(asked, now)
+        comparison.differing += len(pins) + len(wanted_keys)
         for start in range(0, len(pins), PINS_PER_MESSAGE_MAX):
-            part = tuple(pins[start : start + PINS_PER_MESSAGE_MAX])
-            self._streams.send(peer, BucketPins(asked.request, part, (), last=False))
-        self._streams.send(peer, BucketPins(asked.request, (), wanted, last=True))
+            batch = tuple(pins[start : start + PINS_PER_MESSAGE_MAX])
+            self._streams.send(peer, BucketPins(asked.request, batch, (), last=False))
+        self._streams.send(peer, BucketPins(asked.request, (), wanted_keys, last=True))
 
     def _difference(
         self, asked: BucketKeys, now: float
     ) -> tuple[list[PinRecord], tuple[SessionKey, ...]]:
-        """Return the pins that the client lacks or has differently, and the keys missing here."""
-        theirs = {short.key: short.hash for short in asked.keys}
+        """Compare the client's keys in one range with this node's table.
+
+        Returns:
+            The unexpired records that the client lacks or has in another version; and the
+            client's keys whose records this node wants.
+        """
+        # Keys are removed from this as they are matched; those that remain are wanted.
+        client_hashes = {key_hash.key: key_hash.hash for key_hash in asked.keys}
         pins = []
         for key, pin in _between(self._store, asked.first, asked.final):
-            is_alike = theirs.get(key) == record_hash(key, pin)
-            if is_alike or pin.expires_at > now:
-                theirs.pop(key, None)
-            if not is_alike and pin.expires_at > now:
+            is_identical = client_hashes.get(key) == record_hash(key, pin)
+            if is_identical or pin.expires_at > now:
+                client_hashes.pop(key, None)
+            if not is_identical and pin.expires_at > now:
                 pins.append(record_from_pin(key, pin, now=now))
         # A full table asks for no keys, as they would only evict other pins.
-        return pins, () if self._store.quota.would_displace(math.inf) else tuple(theirs)
+        return pins, () if self._store.quota.would_displace(math.inf) else tuple(client_hashes)
 
 
 def _live(store: TableStore, bucket: BucketNumber, now: float) -> Records:
+    """Return the records of `bucket` that have not expired, including tombstones."""
     records = _between(store, *bucket_range(bucket))
     return [(key, pin) for key, pin in records if pin.expires_at > now]
 
@@ -674,7 +810,8 @@ def _live(store: TableStore, bucket: BucketNumber, now: float) -> Records:
 def _between(
     store: TableStore, first: SessionKey, final: SessionKey
 ) -> Iterator[tuple[SessionKey, Pin]]:
-    after = before(first)
+    """Yield the records with keys from `first` to `final`, both included, in key order."""
+    after = before(first)  # `scan` starts after the given key.
     limit = PAGE_PINS
     while page := store.scan(after, limit):
         for key, pin in page:
@@ -686,8 +823,10 @@ def _between(
 
 
 def _after(key: SessionKey) -> SessionKey:
+    """Return the next higher key."""
     return SessionKey((int.from_bytes(key, "big") + 1).to_bytes(len(key), "big"))
 
 
 def _identity(pin: Pin | PinRecord) -> tuple[object, ...]:
+    """Return the fields by which a comparison tells two pins of one key apart."""
     return (pin.epoch, pin.rank, pin.stamp_ms, pin.claimer, pin.backend)

@@ -1,11 +1,13 @@
-"""The history of pins, for operators: no decision uses it, and it ends with the process.
+"""Records how pins (stick-table entries) have changed, so that operators can look that up.
+
+No routing decision uses this history, and it is lost when the process ends.
 
 * `History` keeps the latest changes of each session key, as this node saw them, for `meshlb
   explain`.
-* `HealedPartitions` counts which pins have moved because a partition healed, for `meshlb heals`. A
-  partition starts to heal when a member that was considered dead returns without a restart. It has
-  healed when no other member has returned for `HEALING_S`. A pin may change in several steps while
-  tables are merged: it has moved if its last backend is not its first.
+* `HealedPartitions` counts which pins have moved because a network partition healed, for `meshlb
+  heals`. A partition starts to heal when a member that was considered dead returns without a
+  restart. It has healed when no other member has returned for `HEALING_S`. A pin may change in
+  several steps while tables are merged: it has moved if its last backend is not its first.
 
 Spec: protocol/spec/pins.md, Q5.
 """
@@ -30,7 +32,9 @@ KEYS_MAX: Final = 20_000
 """The number of keys whose changes are remembered: those that changed most recently."""
 
 PACKED_BYTES_MAX: Final = 2 << 20
-"""The room for the changes of expired pins, enough for `KEYS_MAX`; beyond it the oldest go."""
+"""The memory for the archived changes of expired pins, enough for `KEYS_MAX` keys. Beyond it, the
+oldest changes are dropped.
+"""
 
 PACKED_S: Final = 7 * 86_400.0
 """How long the changes of an expired pin are kept, to explain why its user has another backend."""
@@ -44,15 +48,19 @@ class PinEvent:
     """A change of a pin."""
 
     at: float
-    """Table time in seconds, which operators see as wall-clock time."""
+    """When this node saw the change, in table time, which operators see as wall-clock time."""
     what: str
     """One line for operators, such as `moved from s1 to s2 by lb-3, epoch 1: s1 is in maintenance`.
     Only the node that caused the move knows the reason."""
 
 
 _Seen = tuple[BackendName, int, int, int, NodeName, NodeName, float, float]
-"""A pin as seen: backend, epoch, rank, stamp, claimer, sender, when it was received, when it
-expires. A plain tuple of plain values, which the garbage collector need not track."""
+"""One version of a pin, as this node saw it.
+
+The parts are: 0 backend, 1 epoch, 2 rank, 3 stamp, 4 the node that made the pin, 5 the node that
+sent it, 6 when it was received, 7 when it expires. The first four identify the version. It is a
+plain tuple of plain values, because the garbage collector need not track those.
+"""
 
 
 class History:
@@ -60,112 +68,146 @@ class History:
 
     def __init__(self) -> None:
         self._latest: OrderedDict[SessionKey, _Seen] = OrderedDict()
+        """The current version of each key's pin."""
         self._earlier: dict[SessionKey, list[_Seen]] = {}
+        """The previous versions of each key's pin, oldest first."""
         self._whys: OrderedDict[tuple[SessionKey, int], str] = OrderedDict()
         """The reason why this node moves a key away from its pin, by key and epoch of that pin."""
         self._packed: deque[tuple[float, bytes]] = deque()
-        """Batches of the changes of expired pins, as (time at which to drop it, pickle)."""
+        """Batches of the changes of expired pins, as (time at which to drop the batch, pickle)."""
         self._packed_bytes = 0
         self._pack_at = math.inf
+        """When the first pin in `_latest` may expire, so that there is something to archive."""
 
-    def moving(self, key: SessionKey, from_epoch: int, why: str) -> None:
-        """Note why this node claims `key` again: it cannot use the pin of `from_epoch`."""
-        self._whys[key, from_epoch] = why
+    def moving(self, key: SessionKey, from_epoch: int, reason: str) -> None:
+        """Record why this node moves `key` away from the pin with the epoch `from_epoch`."""
+        self._whys[key, from_epoch] = reason
+        # The change that this old reason explains has dropped out of the key's history.
         self._whys.pop((key, from_epoch - NOTES_PER_KEY_MAX - 1), None)
         if len(self._whys) > KEYS_MAX:
             self._whys.popitem(last=False)
 
     def note(self, key: SessionKey, pin: Pin | PinRecord, *, teller: NodeName, now: float) -> None:
-        """Record `pin`, as received from `teller`; a repeated one only extends its lifetime."""
+        """Record `pin`, which the node `teller` has sent or stored.
+
+        If that version of the pin is already the latest, only its lifetime is extended.
+        """
         backend = pin.backend
         epoch = pin.epoch
         rank = int(pin.rank)
         stamp_ms = pin.stamp_ms
-        until = pin.expires_at if isinstance(pin, Pin) else now + pin.expires_in_ms / 1_000
-        if until < self._pack_at:
-            self._pack_at = until
+        expires_at = pin.expires_at if isinstance(pin, Pin) else now + pin.expires_in_ms / 1_000
+        if expires_at < self._pack_at:
+            self._pack_at = expires_at
+
         latest = self._latest.get(key)
         if latest is None:
             if len(self._latest) >= KEYS_MAX:
-                forgotten, _ = self._latest.popitem(last=False)
-                self._earlier.pop(forgotten, None)
+                evicted_key, _ = self._latest.popitem(last=False)
+                self._earlier.pop(evicted_key, None)
         elif latest[:4] == (backend, epoch, rank, stamp_ms):
-            self._latest[key] = (*latest[:7], max(latest[7], until))
+            # It is the same version, so update only the last part, the expiry.
+            self._latest[key] = (*latest[:7], max(latest[7], expires_at))
             return
         else:
             earlier = self._earlier.setdefault(key, [])
             earlier.append(latest)
-            del earlier[: 1 - NOTES_PER_KEY_MAX]
-        self._latest[key] = (backend, epoch, rank, stamp_ms, pin.claimer, teller, now, until)
+            del earlier[: 1 - NOTES_PER_KEY_MAX]  # The new version counts towards the limit too.
+        self._latest[key] = (backend, epoch, rank, stamp_ms, pin.claimer, teller, now, expires_at)
 
     def pack_expired(self, now: float) -> None:
-        """Turn the changes of expired pins into bytes.
+        """Archive the changes of expired pins as a pickle, and drop the oldest archives.
 
-        As objects they take six times the room, and are spread over a heap that could be freed.
+        As objects they take six times the memory, and are spread over a heap that could be freed.
         """
         if now >= self._pack_at:
-            expired = [key for key, seen in self._latest.items() if seen[7] <= now]
-            changes = {key: (*self._earlier.pop(key, ()), self._latest.pop(key)) for key in expired}
-            whys = {at: self._whys.pop(at) for at in list(self._whys) if at[0] not in self._latest}
-            if changes or whys:
-                self._packed.append((now + PACKED_S, pickle.dumps((changes, whys))))
+            # The last part of a version, at index 7, is its expiry.
+            expired_keys = [key for key, version in self._latest.items() if version[7] <= now]
+            changes = {
+                key: (*self._earlier.pop(key, ()), self._latest.pop(key)) for key in expired_keys
+            }
+            reasons = {
+                key_and_epoch: self._whys.pop(key_and_epoch)
+                for key_and_epoch in list(self._whys)
+                if key_and_epoch[0] not in self._latest
+            }
+            if changes or reasons:
+                self._packed.append((now + PACKED_S, pickle.dumps((changes, reasons))))
                 self._packed_bytes += len(self._packed[-1][1])
-            if len(changes) > len(self._latest):  # A dict shrinks only when it is copied.
-                self._latest, self._whys = self._latest.copy(), self._whys.copy()
+
+            # Most keys are gone, but a dict frees their memory only when it is copied.
+            if len(changes) > len(self._latest):
+                self._latest = self._latest.copy()
+                self._whys = self._whys.copy()
                 self._earlier = dict(self._earlier)
-            self._pack_at = min((seen[7] for seen in self._latest.values()), default=math.inf)
+            self._pack_at = min((version[7] for version in self._latest.values()), default=math.inf)
+
+        # Drop the oldest batch while the archive is too large, or that batch is too old.
         while self._packed and (self._packed_bytes > PACKED_BYTES_MAX or self._packed[0][0] <= now):
             self._packed_bytes -= len(self._packed.popleft()[1])
 
     def _changes(self, key: SessionKey) -> tuple[list[_Seen], dict[tuple[SessionKey, int], str]]:
-        found: list[_Seen] = []
-        whys: dict[tuple[SessionKey, int], str] = {}
-        for batch in [it for _, it in self._packed if bytes(key) in it][-NOTES_PER_KEY_MAX:]:
-            packed, packed_whys = pickle.loads(batch)
-            found += packed.get(key, ())
-            whys |= packed_whys
+        """Return the latest versions of the key's pin, oldest first, and archived move reasons."""
+        all_versions: list[_Seen] = []
+        reasons: dict[tuple[SessionKey, int], str] = {}
+        # A search for the key's bytes avoids unpickling the batches that cannot contain it.
+        batches = [pickled for _, pickled in self._packed if bytes(key) in pickled]
+        for batch in batches[-NOTES_PER_KEY_MAX:]:
+            archived_versions, archived_reasons = pickle.loads(batch)
+            all_versions += archived_versions.get(key, ())
+            reasons |= archived_reasons
         if key in self._latest:
-            found += (*self._earlier.get(key, ()), self._latest[key])
-        changes: list[_Seen] = []
-        for seen in found:
-            if changes and changes[-1][:4] == seen[:4]:  # It was renewed in its grace period.
-                changes[-1] = (*changes[-1][:7], seen[7])
+            all_versions += (*self._earlier.get(key, ()), self._latest[key])
+
+        distinct_versions: list[_Seen] = []
+        for version in all_versions:
+            # The same version appears twice if the pin was renewed in its grace period, just after
+            # it had expired. Keep one of them, with the later expiry.
+            if distinct_versions and distinct_versions[-1][:4] == version[:4]:
+                distinct_versions[-1] = (*distinct_versions[-1][:7], version[7])
             else:
-                changes.append(seen)
-        return changes[-NOTES_PER_KEY_MAX:], whys
+                distinct_versions.append(version)
+        return distinct_versions[-NOTES_PER_KEY_MAX:], reasons
 
     def of(self, key: SessionKey) -> tuple[PinEvent, ...]:
         """Return the latest changes of a key, oldest first."""
-        changes, packed_whys = self._changes(key)
-        whys = ChainMap(self._whys, packed_whys)
-        notes: list[PinEvent] = []
-        before = NO_BACKEND
-        ended_at = 0.0
-        for seen in changes:
-            backend, epoch, rank, _, claimer, teller, at, until = seen
-            why = whys.get((key, epoch - 1)) if backend else None
-            if before and backend and at >= ended_at:
-                before, why = NO_BACKEND, f"the pin to {before} had expired"
-            what = _what(backend, epoch, before, is_first=not notes)
-            how = "" if rank == Rank.QUORATE else f", {Rank(rank).name.lower()}"
-            told = "" if teller == claimer else f" (reported by {teller})"
-            line = f"{what} by {claimer}, epoch {epoch}{how}{told}"
-            notes.append(PinEvent(at, f"{line}: {why}" if why else line))
-            before = backend
-            ended_at = until
-        return tuple(notes)
+        versions, archived_reasons = self._changes(key)
+        reasons = ChainMap(self._whys, archived_reasons)
+        events: list[PinEvent] = []
+        previous_backend = NO_BACKEND
+        previous_expires_at = 0.0
+        for version in versions:
+            backend, epoch, rank, _, claimer, sender, received_at, expires_at = version
+            # A reason is filed under the epoch of the pin that was replaced.
+            reason = reasons.get((key, epoch - 1)) if backend else None
+            if previous_backend and backend and received_at >= previous_expires_at:
+                # The previous pin had expired, so this is a new pin rather than a move.
+                reason = f"the pin to {previous_backend} had expired"
+                previous_backend = NO_BACKEND
+            action = _what(backend, epoch, previous_backend, is_first=not events)
+            rank_suffix = "" if rank == Rank.QUORATE else f", {Rank(rank).name.lower()}"
+            sender_suffix = "" if sender == claimer else f" (reported by {sender})"
+            line = f"{action} by {claimer}, epoch {epoch}{rank_suffix}{sender_suffix}"
+            events.append(PinEvent(received_at, f"{line}: {reason}" if reason else line))
+            previous_backend = backend
+            previous_expires_at = expires_at
+        return tuple(events)
 
 
 def _what(backend: BackendName, epoch: int, before: BackendName, *, is_first: bool) -> str:
+    """Describe a change in a few words; `is_first` if it is the oldest one still remembered."""
     if not backend:
         return "unpinned"
     if before not in (NO_BACKEND, backend):
         return f"moved from {before} to {backend}"
+    # An epoch above 0 shows that the key had an earlier pin, even if that pin is not remembered.
     return f"moved to {backend}" if epoch and is_first else f"pinned to {backend}"
 
 
 HEALING_S: Final = 10.0
-"""How long a partition may take to heal: views agree and tables are merged within this."""
+"""How long a partition may take to heal. Within this time the members' views agree again, and their
+tables are merged.
+"""
 
 PARTITIONS_MAX: Final = 16
 """The number of healed partitions remembered: the latest ones."""
@@ -174,8 +216,9 @@ MOVES_LISTED_MAX: Final = 1_000
 """The number of moves listed by key for each healed partition; further ones are only counted."""
 
 MOVES_FOLLOWED_MAX: Final = 65_536
-"""The number of pins whose first backend is remembered while a partition heals; for further ones,
-each step is counted."""
+"""The number of pins whose first backend is remembered while a partition heals. For further pins,
+each change of the backend counts as a separate move.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +229,7 @@ class PinMove:
     pool: PoolName
     moved_from: BackendName
     moved_to: BackendName
-    """The new backend; empty if the key was unpinned on the other side."""
+    """The new backend; empty if the key was unpinned on the other side of the partition."""
 
 
 @dataclass(slots=True)
@@ -198,18 +241,20 @@ class HealedPartition:
     members: set[NodeName]
     """The members that returned."""
     followed: dict[SessionKey, PinMove | None]
-    """The move from the first backend to the latest, by key; the two may be the same. None if there
-    was no live pin at first, so that nothing has moved."""
+    """Each key's move from its first backend to its latest; the two may be the same. The value is
+    None if the key had no live pin at first, so that nothing has moved.
+    """
     moved: int = 0
+    """The number of pins that have moved."""
     is_over: bool = False
     """Whether it has healed."""
 
     @property
     def moves(self) -> list[PinMove]:
-        """The moves that are listed by key."""
-        moves = (move for move in self.followed.values() if move is not None)
-        moved = (move for move in moves if move.moved_from != move.moved_to)
-        return list(islice(moved, MOVES_LISTED_MAX))
+        """The pins that have moved, up to `MOVES_LISTED_MAX` of them."""
+        tracked = (move for move in self.followed.values() if move is not None)
+        real_moves = (move for move in tracked if move.moved_from != move.moved_to)
+        return list(islice(real_moves, MOVES_LISTED_MAX))
 
     def note_new_key(self, key: SessionKey) -> None:
         """Note that `key` had no live pin, and may have one now."""
@@ -221,12 +266,15 @@ class HealedPartition:
         if move.key in self.followed:
             earlier = self.followed[move.key]
             if earlier is None:
-                return
-            self.moved -= int(earlier.moved_from != earlier.moved_to)
+                return  # The key had no live pin at first, so no session has moved.
+            # Combine both steps into one move, which is counted below instead of the earlier one.
+            if earlier.moved_from != earlier.moved_to:
+                self.moved -= 1
             move = PinMove(move.key, move.pool, earlier.moved_from, move.moved_to)
         if move.key in self.followed or len(self.followed) < MOVES_FOLLOWED_MAX:
             self.followed[move.key] = move
-        self.moved += int(move.moved_from != move.moved_to)
+        if move.moved_from != move.moved_to:
+            self.moved += 1
 
     def end(self) -> None:
         """Mark the partition as healed, and keep only the moves that are listed."""
@@ -239,12 +287,14 @@ class HealedPartitions:
 
     def __init__(self) -> None:
         self.moved = 0
-        """The number of pins moved since the start, without those of a partition that is still
-        healing."""
+        """The number of pins that have moved since this node started, without those of a partition
+        that is still healing.
+        """
         self.count = 0
-        """The number of partitions since the start."""
+        """The number of partitions that have begun to heal since this node started."""
         self._partitions: deque[HealedPartition] = deque(maxlen=PARTITIONS_MAX)
         self._over_at = math.inf
+        """When the current partition counts as healed; infinity if none is healing."""
 
     @property
     def is_open(self) -> bool:
@@ -260,33 +310,38 @@ class HealedPartitions:
         self._over_at = now + HEALING_S
 
     def before(
-        self, records: Iterable[PinRecord], get: Callable[[SessionKey], Pin | None], now: float
+        self, records: Iterable[PinRecord], get_pin: Callable[[SessionKey], Pin | None], now: float
     ) -> list[tuple[SessionKey, Pin | None]]:
-        """Return the live pins that `records` may replace, to be passed to `after`."""
+        """Return the live pins that merging `records` may replace, to be passed to `after`.
+
+        `get_pin` reads a pin from the table. A key without a live pin is paired with None.
+        """
         if not self.is_open:
             return []
-        known = ((record.key, get(record.key)) for record in records)
-        return [(key, pin if pin is not None and pin.is_live(now) else None) for key, pin in known]
+        stored = ((record.key, get_pin(record.key)) for record in records)
+        return [(key, pin if pin is not None and pin.is_live(now) else None) for key, pin in stored]
 
     def after(
         self,
-        known: Iterable[tuple[SessionKey, Pin | None]],
-        get: Callable[[SessionKey], Pin | None],
+        previous_pins: Iterable[tuple[SessionKey, Pin | None]],
+        get_pin: Callable[[SessionKey], Pin | None],
     ) -> None:
-        """Note which of these pins have been replaced."""
-        for key, pin in known:
-            now_there = get(key)
-            if pin is None:
+        """Count which pins in `previous_pins`, the result of `before`, now have another backend."""
+        for key, previous_pin in previous_pins:
+            current_pin = get_pin(key)
+            if previous_pin is None:
                 self._partitions[-1].note_new_key(key)
-            elif now_there is not None and now_there.backend != pin.backend:
-                self._partitions[-1].note(PinMove(key, pin.pool, pin.backend, now_there.backend))
+            elif current_pin is not None and current_pin.backend != previous_pin.backend:
+                self._partitions[-1].note(
+                    PinMove(key, previous_pin.pool, previous_pin.backend, current_pin.backend)
+                )
 
     def next_deadline(self) -> float:
         """Return when `handle_timer` has something to do; infinity for never."""
         return self._over_at
 
     def handle_timer(self, now: float) -> None:
-        """Note that the partition has healed, once it has been over for long enough."""
+        """Mark the partition as healed, once no member has returned for `HEALING_S`."""
         if now < self._over_at:
             return
         self._over_at = math.inf

@@ -1,15 +1,15 @@
 """Keeps a starting node from deciding on pins until it has the whole stick table.
 
-A node that became a primary with an empty table would take existing sessions for new ones, and pin
-them to other backends. So it first *pulls* (fetches) a peer's table, and is then *in sync*. It must
-also have no *gap*: no missed entries of a peer's replication log.
+A node that became the primary of some keys with an empty table would mistake existing sessions for
+new ones, and pin them to other backends. So it first pulls a peer's table, and only then is "in
+sync". It must also have no gap, that is, no missed entries of a peer's replication log.
 
 `judge` is the rule, as a pure function of the present situation. `TableSync` tracks that situation,
-and acts on the decision. A node may own *slots* (shares of the keys to decide on) only once
+and acts on the decision. A node may own slots (the key ranges that it decides on) only once
 
-* every address to join by has been tried, as a member may be there, or `DISCOVERY_S_MAX` has
-  passed. The limit is `LINKS_S_MAX` while a node has accepted a connection but not answered yet,
-  and this node has met no other;
+* every seed address has been tried, as a member may be there, or `DISCOVERY_S_MAX` has passed. The
+  limit is `LINKS_S_MAX` while a node has accepted a connection but not answered yet, and this node
+  has met no other;
 * members that look for this node have had time to find it, if it has neither met a member nor any
   history: it may replace a machine whose address they know;
 * there is a stream to every live member, so that their decisions reach this node from now on, or
@@ -24,16 +24,16 @@ and acts on the decision. A node may own *slots* (shares of the keys to decide o
     the same instant would each consider itself the only owner;
 * no gap is left.
 
-*Witnesses* only vote and have no table: nobody pulls one from them, and they pull none. A member
-that has *resigned* (asked to give up its slots) is not waited for, and is pulled from last. Among
-the others, the one with the fewest stalled pulls is asked first.
+Witnesses only vote and have no table: nobody pulls a table from them, and they pull none. A sick
+member that has resigned (asked to give up its slots) is not waited for, and is pulled from last.
+Among the others, the member with the fewest stalled pulls is asked first.
 
 `SyncedPeers` tracks which peers know everything in this node's table. Only they may get its
-*marker*, which says that they have all its pins (see `meshlb.core.pins.slots`). A log contains what
-its member has written since it started, not what was on its disk. Two members that were each in
-sync before they met may hold pins that the other has never received, for example after a restart of
-both sides of a partition, or pins of a third member that is gone by now. Such peers compare their
-tables before either sends the other its marker.
+`ViewMarker`, the message which says that they have all its pins (see `meshlb.core.pins.slots`). A
+replication log contains what its member has written since it started, not what was on its disk. So
+two members that were each in sync before they met may hold pins that the other has never received,
+for example after a restart of both sides of a partition, or pins of a third member that is gone by
+now. Such peers compare their tables before either sends the other its marker.
 
 Spec: protocol/spec/replication.md, "Joining"; protocol/spec/pins.md, B10.
 """
@@ -68,7 +68,7 @@ OTHER_CLUSTERS: Final = frozenset({Refusal.OTHER_CLUSTER, Refusal.SEPARATE})
 
 @dataclass(frozen=True, slots=True)
 class RefusalByPeer:
-    """A refusal of this node by another one."""
+    """Another node's refusal of this node's handshake."""
 
     address: Address
     refusal: Refusal
@@ -97,17 +97,23 @@ class SyncSituation:
     others: tuple[Member, ...]
     """All members except this node, in the order in which to ask for their tables."""
     linked: Collection[NodeName]
+    """The peers to which there is a stream, without witnesses."""
     pulled: Collection[NodeName]
+    """The peers whose whole table this node has pulled."""
     has_pulled_synced: bool
+    """Whether this node has pulled the table of a member that was in sync."""
     gaps: Collection[NodeName]
+    """The peers with entries in their replication logs that this node has missed."""
 
 
 @dataclass(frozen=True, slots=True)
 class SyncDecision:
-    """The next step: pull a table, or wait for `reason`; the node is in sync if that is empty."""
+    """The next step of a starting node: pull a table, wait, or consider itself in sync."""
 
     reason: str
+    """Why the node is not in sync yet, for operators; empty if it is in sync."""
     pull_from: Member | None = None
+    """The member whose table to pull, if any."""
     waits_for: Member | None = None
     """The member whose table or stream this node is waiting for."""
 
@@ -116,64 +122,81 @@ IN_SYNC: Final = SyncDecision("")
 
 
 def judge(now: SyncSituation) -> SyncDecision:
-    """Return the next step towards holding the whole table, by the rule above."""
-    wait_s = LINKS_S_MAX if now.is_accepted and not now.linked else DISCOVERY_S_MAX
-    if now.untried and now.age_s < wait_s:
+    """Return the next step towards holding the whole table; the module's docstring has the rule."""
+    # A seed that has accepted the connection may be a member that is slow to answer.
+    seed_wait_s = LINKS_S_MAX if now.is_accepted and not now.linked else DISCOVERY_S_MAX
+    if now.untried and now.age_s < seed_wait_s:
         return SyncDecision("looking for members")
     if not now.linked and now.exclusions:
         return SyncDecision(_excluded(now))
     if not now.others and now.age_s < now.may_be_sought_s:
         return SyncDecision("waiting for other members to contact this node")
-    if unknown := set(now.linked) - {member.name for member in now.others}:
-        return SyncDecision(f"waiting to hear from {min(unknown)}")
+    # Until a connected peer is in the member list, it is unknown whether that peer is in sync.
+    if unlisted_peers := set(now.linked) - {member.name for member in now.others}:
+        return SyncDecision(f"waiting to hear from {min(unlisted_peers)}")
+
     live = [member for member in now.others if member.is_live]
-    linked = [member for member in live if member.name in now.linked]
-    unlinked = [
+    connected = [member for member in live if member.name in now.linked]
+    # Members that are suspect, or that have withdrawn from owning slots, are not waited for.
+    unconnected = [
         member
         for member in live
         if member.name not in now.linked
         and member.state is MemberState.ALIVE
         and not (member.has_resigned or member.stands_aside)
     ]
-    if unlinked and now.age_s < LINKS_S_MAX:
-        return _link(unlinked[0])
-    synced = [member for member in linked if member.synced]
+    if unconnected and now.age_s < LINKS_S_MAX:
+        return _link(unconnected[0])
+
+    synced = [member for member in connected if member.synced]
     if synced:
         if now.gaps or not now.has_pulled_synced:
             return _pull(synced)
-    elif out_of_reach := [member for member in live if member.synced]:
-        return _link(out_of_reach[0])
-    elif excluded := _excluded(now):
-        return SyncDecision(excluded)
+    elif unconnected_synced := [member for member in live if member.synced]:
+        return _link(unconnected_synced[0])
+    elif exclusion_reason := _excluded(now):
+        return SyncDecision(exclusion_reason)
     else:
-        unpulled = [member for member in linked if member.name not in now.pulled]
+        # No member is in sync: the whole cluster has just started, each member from its own disk.
+        unpulled = [member for member in connected if member.name not in now.pulled]
         if unpulled:
             return _pull(unpulled)
-        first = min((member.name for member in linked), default=now.me)
-        if first < now.me and now.age_s < LINKS_S_MAX:
-            return SyncDecision(f"waiting for {first} to be in sync first")
+        # Two members that got in sync at the same instant would each own all slots.
+        lowest_name = min((member.name for member in connected), default=now.me)
+        if lowest_name < now.me and now.age_s < LINKS_S_MAX:
+            return SyncDecision(f"waiting for {lowest_name} to be in sync first")
     return IN_SYNC
 
 
-def gap_filler(gaps: Collection[NodeName], linked: Collection[Member]) -> Member | None:
-    """Choose whose table to pull: a peer in `gaps` if one is linked, or else a member in sync."""
-    linked = sorted(linked, key=lambda member: member.has_resigned)
+def gap_filler(gaps: Collection[NodeName], connected: Collection[Member]) -> Member | None:
+    """Choose whose table to pull, in order to get the missed log entries of the peers in `gaps`.
+
+    Prefer one of those peers, or else a member in sync. Return None if there are no gaps, or no
+    such member is in `connected`.
+    """
+    connected = sorted(connected, key=lambda member: member.has_resigned)  # Sick members come last.
     return next(
-        (member for member in linked if member.name in gaps),
-        next((member for member in linked if member.synced), None) if gaps else None,
+        (member for member in connected if member.name in gaps),
+        next((member for member in connected if member.synced), None) if gaps else None,
     )
 
 
-def _excluded(now: SyncSituation) -> str:
-    """Return why this node and those that it has met are excluded from the cluster, if so."""
-    by_cluster = [
-        exclusion
-        for exclusion in now.exclusions
-        if exclusion.is_by_cluster and exclusion.refusal not in OTHER_CLUSTERS
+def _excluded(situation: SyncSituation) -> str:
+    """Return why this node and its connected peers are excluded from the cluster; empty if not.
+
+    They are excluded if a member of the same cluster that is in sync refuses this node, or if at
+    least as many nodes refuse it as are on its side.
+    """
+    by_synced_members = [
+        refused
+        for refused in situation.exclusions
+        if refused.is_by_cluster and refused.refusal not in OTHER_CLUSTERS
     ]
-    on_this_side = 1 + len(now.linked)
-    deciding = by_cluster or (now.exclusions if len(now.exclusions) >= on_this_side else ())
-    return str(next(iter(deciding), ""))
+    nodes_on_this_side = 1 + len(situation.linked)  # This node, and its peers.
+    decisive_refusals = by_synced_members or (
+        situation.exclusions if len(situation.exclusions) >= nodes_on_this_side else ()
+    )
+    return str(next(iter(decisive_refusals), ""))
 
 
 def _link(member: Member) -> SyncDecision:
@@ -181,8 +204,9 @@ def _link(member: Member) -> SyncDecision:
 
 
 def _pull(candidates: list[Member]) -> SyncDecision:
-    first = min(candidates, key=lambda member: (member.stands_aside, member.has_resigned))
-    return SyncDecision(f"pulling the stick table from {first.name}", first, waits_for=first)
+    """Pull from the first candidate, but prefer those that have not given up their slots."""
+    best = min(candidates, key=lambda member: (member.stands_aside, member.has_resigned))
+    return SyncDecision(f"pulling the stick table from {best.name}", pull_from=best, waits_for=best)
 
 
 REFUSED_S: Final = 30.0
@@ -192,7 +216,7 @@ MTU_CHECK: Final = "the path MTU between the two nodes, and that ICMP is not blo
 
 
 class TableSync:
-    """Gets this node in sync, and keeps it so.
+    """Pulls tables from peers until this node is in sync, and later whenever it has a gap.
 
     Attributes:
         reason: what this node still lacks to be in sync; empty once it is.
@@ -213,17 +237,19 @@ class TableSync:
         self._join_attempts = join_attempts
         self._started_at = started_at
         self._stood_still_s = 0.0
+        """For how long the process was suspended in total since `_started_at`."""
         self._on_synced = on_synced
         self._exclusions: dict[Address, tuple[RefusalByPeer, float]] = {}
         """The latest refusal at each address, and when it expires."""
         self._logged_stalled: set[NodeName] = set()
+        """The members whose stalled pulls have already been logged."""
         self._is_in_sync = False
         self.reason = "starting"
 
     def postpone(self, lag_s: float) -> None:
         """Extend the time limits by `lag_s`, for which this process was suspended.
 
-        Answers of other nodes may still be unread.
+        That time does not count, because answers of other nodes may still be unread.
         """
         self._stood_still_s += lag_s
 
@@ -231,9 +257,14 @@ class TableSync:
         self, address: Address, refusal: Refusal, *, is_peer_synced: bool | None, now: float
     ) -> None:
         """Note that the node at `address` has refused this one."""
-        exclusion = RefusalByPeer(address, refusal, is_by_cluster=bool(is_peer_synced))
-        self._exclusions = {at: each for at, each in self._exclusions.items() if now < each[1]}
-        self._exclusions[address] = exclusion, now + REFUSED_S
+        refusal_by_peer = RefusalByPeer(address, refusal, is_by_cluster=bool(is_peer_synced))
+        # Drop the refusals that have expired.
+        self._exclusions = {
+            peer_address: refusal_and_expiry
+            for peer_address, refusal_and_expiry in self._exclusions.items()
+            if now < refusal_and_expiry[1]
+        }
+        self._exclusions[address] = refusal_by_peer, now + REFUSED_S
 
     def admitted(self, *addresses: Address | None) -> None:
         """Forget refusals at `addresses`, as no node there refuses this one any more."""
@@ -246,18 +277,20 @@ class TableSync:
         """Whether this node is in sync and has no gaps."""
         return self._is_in_sync and not self._pins.replication.gaps
 
-    def consider(self, linked: set[NodeName], now: float) -> None:
+    def consider(self, connected: set[NodeName], now: float) -> None:
         """Pull a table if something is missing, and determine whether this node is in sync.
 
-        `linked` contains the peers to which there is a stream.
+        `connected` contains the peers to which there is a stream.
         """
         replication = self._pins.replication
         me, *others = self._membership.members()
-        witnesses = {member.name for member in others if me.is_witness or member.is_witness}
-        others = [member for member in others if member.name not in witnesses]
-        linked = linked - witnesses
-        if replication.stuck:
+        # Witnesses have no table to pull. If this node is a witness, it ignores all members.
+        ignored = {member.name for member in others if me.is_witness or member.is_witness}
+        others = [member for member in others if member.name not in ignored]
+        connected = connected - ignored
+        if replication.stuck:  # Prefer the members with the fewest stalled pulls.
             others.sort(key=lambda member: replication.stuck[member.name])
+
         if not self._is_in_sync:
             self._warn_of_stalls(others)
             decision = judge(
@@ -266,10 +299,14 @@ class TableSync:
                     untried=self._join_attempts.left,
                     is_accepted=self._join_attempts.is_accepted,
                     may_be_sought_s=self._membership.may_be_sought_s,
-                    exclusions=[one for one, until in self._exclusions.values() if now < until],
+                    exclusions=[
+                        refusal
+                        for refusal, expires_at in self._exclusions.values()
+                        if now < expires_at
+                    ],
                     me=me.name,
                     others=tuple(others),
-                    linked=linked,
+                    linked=connected,
                     pulled=replication.pulled_from,
                     has_pulled_synced=replication.has_pulled_synced,
                     gaps=replication.gaps,
@@ -286,22 +323,24 @@ class TableSync:
             pull_from = decision.pull_from
         else:
             pull_from = gap_filler(
-                replication.gaps, [member for member in others if member.name in linked]
+                replication.gaps, [member for member in others if member.name in connected]
             )
+
         if pull_from is not None and replication.pulling_from is None:
             self._pins.pull(pull_from.name, is_synced=pull_from.synced)
 
     def _stalled(self, decision: SyncDecision) -> str:
-        """Return what to check if the pull from the awaited member has stalled; otherwise empty."""
+        """Return a hint for operators if a pull from the awaited member has stalled, or else ""."""
         member = decision.waits_for
         if member is None or member.name not in self._pins.replication.stuck:
             return ""
         return f"connected to {member.name}, but nothing large arrives: check {MTU_CHECK}"
 
     def _warn_of_stalls(self, members: Iterable[Member]) -> None:
-        stuck = self._pins.replication.stuck
+        """Log a warning, once for each member, if a pull from that member has stalled."""
+        stall_counts = self._pins.replication.stuck
         for member in members:
-            if member.name in stuck and member.name not in self._logged_stalled:
+            if member.name in stall_counts and member.name not in self._logged_stalled:
                 self._logged_stalled.add(member.name)
                 _log.warning(
                     "connected to a member, but nothing large arrives; the path MTU may be wrong",
@@ -312,16 +351,17 @@ class TableSync:
 
 
 LIVES_MAX: Final = 1_024
-"""The number of peers remembered as met; beyond it, the oldest is forgotten, and its table compared
-again."""
+"""The number of peers remembered as having been in sync with this node. Beyond it, the oldest is
+forgotten, and its table is compared again.
+"""
 
 
 class SyncedPeers:
     """Tracks which peers may lack pins of this node's table, so that tables are compared first.
 
-    A peer is `uncompared` from the time that a stream opens while this node is in sync, unless the
-    two were in sync with each other before. That ends when the peer reports that it is not in sync,
-    or when the tables have been compared.
+    A peer is in `_uncompared` from the time that a stream opens while this node is in sync, unless
+    the two were in sync with each other before. That ends when the peer reports that it is not in
+    sync, or when the tables have been compared.
     """
 
     def __init__(self, pins: ReplicatedPins) -> None:
@@ -332,10 +372,14 @@ class SyncedPeers:
         self._unheard: set[NodeName] = set()
         """Peers that have not reported yet whether they are in sync."""
         self._uncompared: set[NodeName] = set()
+        """Peers that may lack pins of this node, and so must not get its `ViewMarker` yet."""
         pins.repair.on_met = self._tables_met
 
     def opened(self, peer: NodeName, boot_id: BootId, *, am_synced: bool) -> None:
-        """Decide whether tables must be compared first on a new stream to `peer`."""
+        """Decide whether tables must be compared first on a new stream to `peer`.
+
+        `am_synced` says whether this node is in sync.
+        """
         self._unheard.discard(peer)
         self._uncompared.discard(peer)
         has_diverged = am_synced and self._met.get(peer) != boot_id
@@ -345,13 +389,13 @@ class SyncedPeers:
         self._pins.on_stream_opened(peer, boot_id, has_diverged=has_diverged)
 
     def heard(self, peer: NodeName, messages: Iterable[object]) -> None:
-        """Look for the first PushPull of `peer`, which says whether `peer` is in sync."""
+        """Look for the first `PushPull` (member list) of `peer`, to learn whether it is in sync."""
         if peer not in self._unheard:
             return
         for message in messages:
             if isinstance(message, PushPull):
                 self._unheard.discard(peer)
-                if any(told.name == peer and told.synced for told in message.members):
+                if any(member.name == peer and member.synced for member in message.members):
                     self._pins.compare_soon(peer)
                 else:  # `peer` pulls the table of a member in sync before it makes any pin.
                     self._tables_met(peer)

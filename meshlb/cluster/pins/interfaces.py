@@ -20,7 +20,7 @@ from meshlb.wire.messages import Message, TableRun
 
 
 class Streams(Protocol):
-    """The streams to peers, as pins and values see them."""
+    """The TCP connections to peers, as the replication of pins and of values uses them."""
 
     def peers(self) -> Collection[NodeName]:
         """Return all peers to which there is a stream."""
@@ -31,7 +31,7 @@ class Streams(Protocol):
         ...
 
     def accepts_more(self, peer: NodeName) -> bool:
-        """Return whether the stream to `peer` has room for messages that can wait."""
+        """Return whether the send buffer for `peer` has space for bulk messages, which can wait."""
         ...
 
     def flush(self) -> None:
@@ -40,7 +40,7 @@ class Streams(Protocol):
 
 
 class IncomingCopy(Protocol):
-    """An incoming copy of a peer's table, next to the table in use."""
+    """A copy of a peer's table that is being received, and is stored next to the table in use."""
 
     def add(self, run: TableRun, now: float) -> None:
         """Append a batch of packed records; raise WireError or StoreError if that fails."""
@@ -69,7 +69,7 @@ class TableStore(PinStore, Protocol):
 
     @property
     def quota(self) -> PinQuota:
-        """The limit of pins on disk, and the pins beyond it."""
+        """The limit on the number of pins on disk, and the pins kept in memory because of it."""
         ...
 
     def commit(self) -> None:
@@ -77,7 +77,7 @@ class TableStore(PinStore, Protocol):
         ...
 
     def pack_run(self, after: SessionKey | None) -> PackedRun:
-        """Return the packed records after a key."""
+        """Return the next batch of records with keys above `after`, packed for a table copy."""
         ...
 
     @property
@@ -86,33 +86,36 @@ class TableStore(PinStore, Protocol):
         ...
 
     def incoming(self) -> IncomingCopy:
-        """Start a copy of a peer's table; raise StoreError if there is no room."""
+        """Start to receive a copy of a peer's table; raise StoreError if there is no space."""
         ...
 
     @property
     def has_replaced(self) -> bool:
-        """Whether a table that a copy has replaced still exists, even from before this start."""
+        """Whether the old table that a peer's copy has replaced still exists.
+
+        It is kept until its records are merged into the copy, also across a restart.
+        """
         ...
 
     def replaced(
         self, after: SessionKey | None, limit: int
     ) -> tuple[list[tuple[SessionKey, Pin]], SessionKey | None]:
-        """Read the next `limit` records of the replaced table.
+        """Read the next `limit` records of the old table that a peer's copy has replaced.
 
         Returns:
-            Those that may add to the copy, in the order of keys; and the key after which to
-            continue, None at the end.
+            Those of the records that may add something to the copy, in the order of keys; and the
+            key after which to continue, which is None at the end.
         """
         ...
 
     def drop_replaced(self) -> None:
-        """Drop the replaced table."""
+        """Delete the old table that a peer's copy has replaced."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class LocalTable:
-    """The table of a node, and its connection to those of other nodes."""
+    """This node's stick table, together with what is needed to replicate it to peers."""
 
     name: NodeName
     """The name of the node."""

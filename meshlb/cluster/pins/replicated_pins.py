@@ -1,21 +1,24 @@
-"""Runs the claims, replication and repair of pins in the member's loop.
+"""Runs the stick table's protocols in the member's loop: claims, replication and repair.
 
-A *claim* asks the cluster to agree on the backend of a session key. `ReplicatedPins` passes each
-message about pins to the part that handles it, and calls back when a claim has ended. Events are
-handled as they come; their effects leave with the next round of `meshlb.cluster.member_loop`, after
-a commit without a flush. Within a round the replication log is sent before the messages, so that a
-*marker* ("you now have all my pins") never overtakes the pins that were confirmed before it.
+A pin is a stick-table entry, and a claim asks the cluster to agree on the pin of a session key.
+`ReplicatedPins` passes each message about pins to the part that handles it, and calls back when a
+claim has ended.
 
-`claim_soon`, `on_event` and `on_frame` feed the *claim machine*, which is the pure protocol, and
-collect its effects. In a round, the loop then calls `decide`, `commit`, `tell` and `answer`.
+`claim_soon`, `on_event` and `on_frame` feed the `ClaimMachine`, which is the protocol without I/O,
+and collect its effects: messages to send, stored pins and ended claims. The effects are carried out
+in the next round of `meshlb.cluster.member_loop`, which calls `decide`, `commit`, `tell` and
+`answer`. That commit does not wait for a flush to disk. Within a round the replication log is sent
+before the messages, so that a `ViewMarker` ("you now have all my pins") never overtakes the pins
+that were confirmed before it.
 
 `CatchingUp` chooses among three ways to get a peer's table:
 
-* a *copy* replaces this node's table, if that is empty or out of date and not in use yet;
-* tables that can only differ a little are *compared*;
-* otherwise the peer sends all its records in *chunks*, and each record is merged.
+* a bulk copy replaces this node's table, if that is empty or out of date and not in use yet;
+* tables that can only differ a little are compared, and the differences are exchanged;
+* otherwise the peer sends all its records in chunks, and each record is merged.
 
-Nothing here waits or reads a clock of its own. All times are table time (`meshlb.core.pins.pin`).
+Nothing here waits or reads a clock of its own. All times are table time, the clock by which pins
+expire (see `meshlb.core.pins.pin`).
 
 Spec: protocol/spec/pins.md; protocol/spec/replication.md, R21 and "Copies".
 """
@@ -90,38 +93,43 @@ PinsMessage = PinMessage | DeltaAck | PullRequest | TableRun | RepairMessage
 PINS_MESSAGES: Final[frozenset[type]] = frozenset(get_args(PinsMessage))
 
 CLAIM_MESSAGES: Final[frozenset[type]] = frozenset({Claim, ClaimAnswer, Replicate, ReplicateAnswer})
-"""Messages for the claim machine only, which can handle several at a time."""
+"""The messages that concern only the claim machine, which can handle several in one call."""
 
 LATE_S: Final = 0.02
-"""If a round starts later than this, messages of peers may be unread."""
+"""How late a round may start before time-outs are extended, as peers' answers may be unread."""
 
 GRACE_S_MAX: Final = 1.0
 """The longest extension of timeouts after a late round."""
 
 GATHER_S: Final = 0.005
-"""The longest time for which a busy node collects events before a round: a round costs as much as
-three claims, and a node that is not busy has nothing to wait for."""
+"""The longest time for which a busy node batches events before a round, which costs as much as
+three claims. A node that is not busy does not wait.
+"""
 
 _PEER_OF: Final = attrgetter("peer")
 
 
 class ReplicatedPins(Machine[Effect]):
-    """Adapts the claim machine and replication to the loop: takes events, and acts in rounds.
+    """Connects the claim machine, replication and repair to the member's loop.
+
+    It accepts events at any time, and carries out their effects in the loop's next round.
 
     Attributes:
-        claims: the claim machine.
+        claims: the state machine by which members agree on pins.
         replication: the replication log, and the pull of a peer's table.
         repair: finds and repairs what replication has missed.
-        healed_partitions, history: what moved as partitions healed, and what happened to each key.
+        healed_partitions: counts the pins that moved when network partitions healed.
+        history: the latest changes of each key's pin, for operators.
         catching_up: chooses how to get a peer's table.
         pull_server: sends this node's table to peers.
         buckets: the table's checksums; code that drops records from the store has to update them.
-        counters: the counters of the mesh.
-        lane: this machine's entry in the member's loop.
+        counters: the counters behind the cluster's metrics.
+        lane: schedules the rounds of this object in the member's loop.
         wake: makes a round run soon, as there may be something to send.
     """
 
     busy_gather_s = GATHER_S
+    # Let each new deadline replace the previous one, which saves needless wake-ups.
     withdraws_deadlines = True  # Nearly every claim is answered long before its time-outs.
 
     def __init__(
@@ -138,7 +146,7 @@ class ReplicatedPins(Machine[Effect]):
 
         Args:
             table: the pins of this node.
-            log: its replication log; empty.
+            log: this node's replication log, which is still empty.
             loop: the loop of the member.
             now: reads table time, in seconds.
             ahead_s: how far table time is ahead of the loop's clock.
@@ -155,7 +163,7 @@ class ReplicatedPins(Machine[Effect]):
         self.repair.on_compared = self._on_compared
         self.healed_partitions = HealedPartitions()
         self.on_pulled: Callable[[], None] = lambda: None
-        """Called when a round, rather than a frame, has completed the table of a peer."""
+        """Called when a pull of a peer's table ends in a round, rather than on a received frame."""
         self.catching_up = CatchingUp(table.store, self.replication, self.repair)
         self._name = table.name
         self._store = table.store
@@ -165,18 +173,19 @@ class ReplicatedPins(Machine[Effect]):
         self.lane = loop.add(self, ahead_s=ahead_s)
         self.wake = self.lane.wake
         self._effects: list[Effect] = []
+        """The effects that the next round has to carry out."""
         self._waiting: dict[int, Callable[[Pin], None]] = {}
-        """The callers that wait for their claims, by token."""
+        """The callbacks of this node's claims that are under way, by the claim's token."""
         self._moving: set[SessionKey] = set()
         """The keys for which a claim of this node is under way that may move a live pin."""
         self.on_moved: Callable[[Proposal], None] = lambda proposal: None
         """Called with each claim of this node that has moved a live pin."""
         self.choose_by_hash: Callable[[Proposal], BackendName] = lambda proposal: proposal.backend
-        """Returns the backend that `ANY_BACKEND` stands for."""
+        """Returns the backend that hashing a proposal's key gives, in place of `ANY_BACKEND`."""
         self._token = 0
-        """The number of the latest claim."""
+        """The token of the latest claim. Tokens are consecutive numbers."""
         self._was_replaying = False
-        """Whether this round began with a replaced table still to merge into its copy."""
+        """Whether this round had to merge records of the old table into a peer's copy of it."""
         self._grace_until = -math.inf
         """No claim times out before this time; see `LATE_S`."""
         self.lane.wake_at(self.next_deadline())
@@ -184,7 +193,7 @@ class ReplicatedPins(Machine[Effect]):
     # Claims of this node -----------------------------------------------------------------
 
     def claim_soon(self, proposal: Proposal, on_done: Callable[[Pin], None]) -> None:
-        """Claim a pin; `on_done` is called at the end of a round."""
+        """Ask the cluster to agree on a pin; `on_done` gets that pin at the end of a round."""
         now = self._now()
         proposal = self._adjust_proposal(proposal, now)
         self._token += 1
@@ -199,18 +208,19 @@ class ReplicatedPins(Machine[Effect]):
         self.wake()
 
     def _adjust_proposal(self, proposal: Proposal, now: float) -> Proposal:
-        """Return the proposal as it is claimed, given the table, the peers and the disk."""
+        """Return `proposal`, adapted to tombstones, unreachable peers and a shortage of space."""
         if proposal.by_hash == ANY_IF_UNPINNED:
             # A client must not undo `meshlb unpin`, for example with the old proxy's cookie.
             known = self._store.get(proposal.key)
             if known is not None and known.is_tombstone:
                 proposal = replace(proposal, backend=self.choose_by_hash(proposal))
         elif proposal.by_hash and self.claims.may_decide_alone(proposal.key, now):
+            # Another node may pin this key independently; by hashing, both choose the same backend.
             proposal = self.with_hashed_backend(proposal)
 
         # Pins beyond the disk's quota stay in memory, where the worker that claims cannot see them.
         quota = self._store.quota
-        if quota.counts:
+        if quota.counts:  # There are such pins.
             proposal = self._use_pins_in_memory(proposal)
 
         # When space is short, a new key that a client may have made up gets only a brief lifetime.
@@ -221,31 +231,41 @@ class ReplicatedPins(Machine[Effect]):
     def with_hashed_backend(self, proposal: Proposal) -> Proposal:
         """Return the proposal with its backend chosen by hash, so that isolated nodes agree.
 
-        This cannot wait for the claim's time-out: a slow primary may still accept the first choice.
+        That has to be done before the claim is sent, not when it times out: a slow primary may
+        still accept the backend that was proposed first.
         """
-        name = proposal.by_hash
-        if name == ANY_BACKEND:
+        hashed_choice = proposal.by_hash
+        if hashed_choice == ANY_BACKEND:
             return replace(proposal, backend=self.choose_by_hash(proposal))
-        # `name` is a pool of a split. A new session's version pin belongs to the pool that it
-        # names. A moved session's stays in the old pool; see `meshlb.core.affinity.split`.
+
+        # Otherwise this proposal chooses between the pools of a weighted split, and `hashed_choice`
+        # stands for such a pool. For a new session, the pin that records the choice belongs to the
+        # chosen pool. For a session that moves, it stays in the old pool; see
+        # `meshlb.core.affinity.split`.
         is_new_session = pool_named_by(proposal.backend) == proposal.pool
         return replace(
-            proposal, backend=name, pool=pool_named_by(name) if is_new_session else proposal.pool
+            proposal,
+            backend=hashed_choice,
+            pool=pool_named_by(hashed_choice) if is_new_session else proposal.pool,
         )
 
     def _use_pins_in_memory(self, proposal: Proposal) -> Proposal:
-        """Apply the pins that workers cannot see: touch the key's pin, or keep a session's pool."""
+        """Take account of the pins that are only in memory, where worker processes cannot see them.
+
+        If the key has such a pin, extend its lifetime. If the session has one in some pool of a
+        weighted split, return a proposal that keeps the session in that pool.
+        """
         in_memory = self._store.quota
         key = proposal.key
         now = self._now()
-        known = None if proposal.moved_from else in_memory.get(key)
-        if (
-            known
-            and known.is_live(now)
-            and (touched := self.claims.replica.touch(key, known, proposal.ttl_s, now))
-        ):
-            self.on_stored(key, touched)
+        existing_pin = None if proposal.moved_from else in_memory.get(key)
+        if existing_pin and existing_pin.is_live(now):
+            extended_pin = self.claims.replica.touch(key, existing_pin, proposal.ttl_s, now)
+            if extended_pin:
+                self.on_stored(key, extended_pin)
+
         for pin in map(in_memory.get, proposal.session_keys):
+            # Look for a pin to a real backend, rather than one that names a pool of the split.
             if pin is not None and now < pin.ends_at and not pool_named_by(pin.backend):
                 return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))
         return proposal
@@ -253,7 +273,11 @@ class ReplicatedPins(Machine[Effect]):
     def _on_move_claimed(
         self, proposal: Proposal, on_done: Callable[[Pin], None], pin: Pin
     ) -> None:
-        """Call `on_moved` if the pin has moved; the claim's outcome hides provisional moves."""
+        """End a failover claim: call `on_moved` if this node has moved the pin, then `on_done`.
+
+        This looks at the pin, because the claim's outcome does not show whether a provisional pin
+        (one made without agreement) is a move.
+        """
         self._moving.remove(proposal.key)
         if pin.claimer == self._name and pin.backend != proposal.moved_from:
             with Contained("history of pins"):
@@ -263,7 +287,7 @@ class ReplicatedPins(Machine[Effect]):
     # Events and commands -----------------------------------------------------------------
 
     def on_event(self, event: Event) -> None:
-        """Pass an event to the claim machine; its effects leave with the next round, soon."""
+        """Pass an event to the claim machine; the next round carries out its effects."""
         self._effects += self.claims.receive(event, self._now())
         self.wake()
 
@@ -273,11 +297,12 @@ class ReplicatedPins(Machine[Effect]):
         self.wake()
 
     def on_stored_from_cookie(self, key: SessionKey, pin: Pin) -> None:
-        """Commit `pin` in the next round, but send it with the next claim, pin or digest.
+        """Commit a pin that was restored from a sticky cookie, but replicate it lazily.
 
+        The pin is committed in the next round, and sent along with the next claim, pin or digest.
         That takes up to a second, in which any other node can restore the pin from its cookie.
         """
-        if self._effects:  # Their pins have to enter the log first.
+        if self._effects:  # The pins in those effects have to enter the log before this one.
             self.on_stored(key, pin)
             return
         with Contained("history of pins"):
@@ -286,7 +311,7 @@ class ReplicatedPins(Machine[Effect]):
         self.wake()
 
     def add_provisional(self, key: SessionKey) -> None:
-        """Make the cluster agree on a pin for `key`, which is only provisional in the table."""
+        """Have the cluster agree on a pin for `key`, which so far has only a provisional one."""
         self.claims.add_provisional(key, self._now())
         self.wake()
 
@@ -295,11 +320,11 @@ class ReplicatedPins(Machine[Effect]):
 
         It goes into the replication log, and so also reaches members that return.
         """
-        longer = prolonged(tombstone, now=self._now())
-        if longer is not None:
-            self._store.put(key, longer)
-            self.on_stored(key, longer)
-        return longer is not None
+        extended = prolonged(tombstone, now=self._now())
+        if extended is not None:
+            self._store.put(key, extended)
+            self.on_stored(key, extended)
+        return extended is not None
 
     def on_member_returned(self, member: NodeName) -> None:
         """Note that `member` was considered dead, but has been alive all the time."""
@@ -313,11 +338,14 @@ class ReplicatedPins(Machine[Effect]):
     def on_stream_opened(
         self, peer: NodeName, boot_id: BootId, *, has_diverged: bool = False
     ) -> None:
-        """Exchange pins on a new stream to `peer`; for `has_diverged` see `PeerConnected`."""
+        """Start to exchange pins with `peer`, which has a new stream.
+
+        `has_diverged` says that this node may have pins which `peer` has never received.
+        """
         self._drop_messages_to(peer)
         self.on_event(PeerConnected(peer, boot_id, has_diverged))
         self.replication.opened(peer)
-        self.pull_server.closed(peer)
+        self.pull_server.closed(peer)  # Stop a transfer that began on the previous stream.
         self.repair.opened(peer, self._now())
 
     def on_stream_closed(self, peer: NodeName) -> None:
@@ -329,9 +357,9 @@ class ReplicatedPins(Machine[Effect]):
         self.repair.closed(peer)
 
     def _drop_messages_to(self, peer: NodeName) -> None:
-        """Drop messages that the old stream did not carry.
+        """Drop the queued messages for `peer`, which were meant for its previous stream.
 
-        On a new stream, a marker would overtake its pins.
+        On a new stream, a `ViewMarker` among them would overtake the pins that it vouches for.
         """
         self._effects = [
             effect
@@ -347,16 +375,20 @@ class ReplicatedPins(Machine[Effect]):
 
     def has_unacknowledged(self) -> bool:
         """Return whether a peer has yet to acknowledge something that this node has to send."""
+        # The excused member is a sick one that has given up its slots; it is not waited for.
         awaited = (peer for peer in self._streams.peers() if peer != self.claims.excused)
         return bool(self._effects) or self.replication.has_unread(awaited)
 
     def pull(self, peer: NodeName, *, is_synced: bool) -> None:
-        """Get the table of `peer` as `CatchingUp` chooses, unless a transfer is under way."""
+        """Get the table of `peer` as `CatchingUp` chooses, unless a transfer is under way.
+
+        `is_synced` says whether `peer` is in sync, that is, has the cluster's whole table.
+        """
         self.catching_up.begin(peer, is_synced=is_synced, now=self._now())
         self.wake()
 
     def on_frame(self, peer: NodeName, messages: Iterable[PinsMessage]) -> None:
-        """Handle a frame of `peer`; the effects are sent with the next round."""
+        """Handle the messages in a frame from `peer`; the next round carries out the effects."""
         now = self._now()
         batch: list[Any] = []  # Consecutive messages for the claim machine are passed together.
         for message in messages:
@@ -366,7 +398,8 @@ class ReplicatedPins(Machine[Effect]):
             if batch:
                 self._pass_to_claims(peer, tuple(batch), now)
                 batch.clear()
-            if type(message) is Delta:
+
+            if type(message) is Delta:  # A batch of entries of the peer's replication log.
                 try:
                     for record in message.pins:
                         self.history.note(record.key, record, teller=peer, now=now)
@@ -384,6 +417,7 @@ class ReplicatedPins(Machine[Effect]):
         self._effects += self.claims.receive(PeerMessages(peer, messages), now)
 
     def _receive_message(self, peer: NodeName, message: PinsMessage, now: float) -> None:
+        """Pass a message, other than a delta or one about a claim, to the part that handles it."""
         match message:
             case DeltaAck():
                 self.replication.acked(peer, message)
@@ -395,10 +429,10 @@ class ReplicatedPins(Machine[Effect]):
             case TableRun():
                 self.replication.run_arrived(peer, message, now)
             case BucketPins():
-                wanted = tuple(
+                useful_records = tuple(
                     record for record in message.pins if self._is_worth_merging(record, now)
                 )
-                self._merge(peer, replace(message, pins=wanted), now)
+                self._merge(peer, replace(message, pins=useful_records), now)
                 self.replication.heard(peer, now)
                 self.repair.receive(peer, message, now)
             case BucketsDiffering():
@@ -407,7 +441,9 @@ class ReplicatedPins(Machine[Effect]):
             case Digest() | BucketHashes() | BucketKeys():
                 self.repair.receive(peer, message, now)
             case ViewMarker() if self.replication.hold_back(peer, message):
-                self.claims.void_marker(peer)  # `_release_markers` repeats it after the pull.
+                # Log entries of `peer` are missing here, so its marker ("you have all my pins") is
+                # not true yet. `_release_markers` delivers it once a pull has fetched them.
+                self.claims.void_marker(peer)
             case _:
                 self._pass_to_claims(peer, (message,), now)
 
@@ -418,32 +454,41 @@ class ReplicatedPins(Machine[Effect]):
         if record.backend and self._store.quota.would_displace(
             now + record.expires_in_ms / MS_PER_S
         ):
+            # There is no space for a new key, but an update of a stored key evicts nothing.
             return self._store.get(record.key) is not None
         return True
 
     def _merge(self, peer: NodeName, message: Delta | PullChunk | BucketPins, now: float) -> None:
-        """Merge a peer's records. If a partition has just healed, note which pins that moves."""
+        """Merge a peer's records. While a partition is healing, count the pins that move."""
         if not self.healed_partitions.is_open:
             self._pass_to_claims(peer, (message,), now)
             return
-        get = self._store.get
-        known = self.healed_partitions.before(message.pins, get, now)
+        get_pin = self._store.get
+        previous_pins = self.healed_partitions.before(message.pins, get_pin, now)
         self._pass_to_claims(peer, (message,), now)
-        self.healed_partitions.after(known, get)
+        self.healed_partitions.after(previous_pins, get_pin)
 
     def _release_markers(self, markers: Iterable[tuple[NodeName, ViewMarker]], now: float) -> None:
-        for name, marker in markers:
-            self._pass_to_claims(name, (marker,), now)
+        """Deliver the markers that were held back until their senders' pins had been pulled."""
+        for peer, marker in markers:
+            self._pass_to_claims(peer, (marker,), now)
 
     def _on_compared(self, peer: NodeName) -> None:
         self._release_markers(self.replication.compared(peer), self._now())
 
     def _merge_replaced(self, key: SessionKey, pin: Pin) -> bool:
-        """Merge a record of the table that a copy has replaced; return True if it wins."""
-        known = self._store.get(key)
-        has_changed = self.claims.replica.merge(key, pin, self._now())
-        is_known = known is not None and known.expires_at > self._now() and same_pin(known, pin)
-        return has_changed is not None and not is_known
+        """Merge a record of this node's old table into the peer's copy that has replaced it.
+
+        Return True if the record wins, and the copy did not already have it unexpired.
+        """
+        copied_pin = self._store.get(key)
+        merged_pin = self.claims.replica.merge(key, pin, self._now())
+        was_in_copy = (
+            copied_pin is not None
+            and copied_pin.expires_at > self._now()
+            and same_pin(copied_pin, pin)
+        )
+        return merged_pin is not None and not was_in_copy
 
     def expire(self, key: SessionKey, pin: Pin) -> None:
         """Expire a record in this table only, such as one that a member in sync has deleted."""
@@ -454,24 +499,29 @@ class ReplicatedPins(Machine[Effect]):
     def next_deadline(self) -> float:
         """Return when a round is due even without events, in table time; infinity for never."""
         if self.replication.is_replaying:
-            return self._now()
-        earliest = self._claims_due_at()  # Comparisons take a fraction of the time of `min`.
-        if (at := self.replication.next_deadline()) < earliest:
-            earliest = at
-        if (at := self.repair.next_deadline()) < earliest:
-            earliest = at
-        if (at := self.healed_partitions.next_deadline()) < earliest:
-            earliest = at
+            return self._now()  # Each round merges another part of the old table, without a pause.
+        # These comparisons take a fraction of the time of `min`.
+        earliest = self._claims_due_at()
+        if (deadline := self.replication.next_deadline()) < earliest:
+            earliest = deadline
+        if (deadline := self.repair.next_deadline()) < earliest:
+            earliest = deadline
+        if (deadline := self.healed_partitions.next_deadline()) < earliest:
+            earliest = deadline
         return earliest
 
     def _claims_due_at(self) -> float:
+        """Return when the next timer of a claim is due, but not before `_grace_until`."""
         due = self.claims.next_deadline()
         if due is None:
             return math.inf
         return due if due > self._grace_until else self._grace_until
 
     def decide(self, now: float, late_s: float) -> tuple[Sequence[Effect], Sequence[Effect]]:
-        """Handle everything that is due; all effects since the last round wait for the commit."""
+        """Run the timers and the background work that are due, and return the effects.
+
+        The first part of the result is empty, because all effects have to wait for the commit.
+        """
         if late_s > LATE_S:
             # Peers that seem silent may have answered while this node could not read. So claims get
             # more time, in which it reads their messages.
@@ -480,10 +530,14 @@ class ReplicatedPins(Machine[Effect]):
             self.repair.postpone(late_s, now)
         if late_s >= 0:  # Most rounds come before any deadline.
             self._handle_timers(now)
+
         self._was_replaying = self.replication.is_replaying
         if self._was_replaying:
             self._release_markers(self.replication.replay(now), now)
-        for peer in self.replication.newly_placed:  # `tell` sends their log before these effects.
+
+        # These peers count as caught up already, because `tell` sends them the missing log entries
+        # before any message that results from this.
+        for peer in self.replication.newly_placed:
             self._effects += self.claims.receive(PeerCaughtUp(peer), now)
         effects = self._effects
         self._effects = []
@@ -492,7 +546,8 @@ class ReplicatedPins(Machine[Effect]):
     def _handle_timers(self, now: float) -> None:
         if self._claims_due_at() <= now:
             self._effects += self.claims.handle_timer(now)
-        self.replication.give_up_stalled(now)  # Digests cause a round every second.
+        # This needs no deadline of its own, because digests cause a round every second.
+        self.replication.give_up_stalled(now)
         self.healed_partitions.handle_timer(now)
 
     def commit(self) -> Commit:
@@ -501,9 +556,12 @@ class ReplicatedPins(Machine[Effect]):
         return DONE
 
     def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
-        """Send the log, the messages, and what repairs and pulls need; return the ended claims."""
+        """Send the replication log, the queued messages, and what repairs and pulls need.
+
+        Return the effects that end claims, for `answer`.
+        """
         sends: list[Send] = []
-        done: list[Effect] = []
+        ended_claims: list[Effect] = []
         for effect in effects:
             if type(effect) is Send:  # `match` takes five times as long.
                 sends.append(effect)
@@ -514,58 +572,66 @@ class ReplicatedPins(Machine[Effect]):
                     report_bug("history of pins")
                 self.replication.append(effect.key, effect.pin)
             else:
-                done.append(effect)
+                ended_claims.append(effect)
+
         is_repair_due = self.repair.next_deadline() <= now
         # The log goes first: a marker must not overtake the pins that were confirmed before it.
+        # Deferred log entries are sent along as soon as a message or a digest is due.
         if self.replication.has_unsent or (self.replication.deferred and (sends or is_repair_due)):
-            addressed = map(_PEER_OF, sends)
-            self.replication.flush(self._streams.peers(), table_now=now, addressed=addressed)
+            recipients = map(_PEER_OF, sends)
+            self.replication.flush(self._streams.peers(), table_now=now, addressed=recipients)
         for send in sends:
             self._streams.send(send.peer, send.message)
         if is_repair_due:
             self.repair.handle_timer(now)
-        if (
-            self.pull_server.served and self.pull_server.serve(table_now=now)
-        ) or self._was_replaying:
+
+        has_more_to_serve = self.pull_server.served and self.pull_server.serve(table_now=now)
+        if has_more_to_serve or self._was_replaying:
             self.wake()
         self._streams.flush()
-        return done
+        return ended_claims
 
     def answer(self, answers: Sequence[Effect]) -> None:
         """Call back the callers whose claims have ended."""
-        for done in answers:
-            assert isinstance(done, ClaimDone)
-            self.counters.claims[str(done.outcome)] += 1
-            on_done = self._waiting.pop(done.token)
+        for ended_claim in answers:
+            assert isinstance(ended_claim, ClaimDone)
+            self.counters.claims[str(ended_claim.outcome)] += 1
+            on_done = self._waiting.pop(ended_claim.token)
             try:
-                on_done(done.pin)
+                on_done(ended_claim.pin)
             except Exception:
                 abort_callback_owner(on_done)
 
     def end_round(self, now: float) -> None:
-        """Report it if this round has completed the table of a peer."""
+        """Call `on_pulled` if this round has finished merging the old table into a peer's copy."""
         if self._was_replaying and not self.replication.is_replaying:
             self.on_pulled()
 
 
 AWAY_S_MAX: Final = 60.0
-"""How long a node may be away and still compare tables. After a longer absence it takes a whole
-table, because a comparison does not show how long pins live; after a short one, the next use of
-each pin corrects that."""
+"""How long a node may be away and still catch up by comparing tables. After a longer absence it
+pulls a whole table, because a comparison does not show how long pins live. After a short absence,
+the next use of each pin corrects its lifetime.
+"""
 
 
 class CatchingUp:
-    """Chooses how this node gets the pins of a peer's table that its own lacks; see above."""
+    """Chooses how to fetch the pins of a peer: by a bulk copy, by a comparison, or in chunks."""
 
     def __init__(self, store: TableStore, replication: Replication, repair: RepairSchedule) -> None:
         self._store = store
         self._replication = replication
         self._repair = repair
         self._is_joining = True
+        """Whether this node has not been in sync since it started, so its table is not in use."""
         self._was_here_lately = False
+        """Whether this node is in sync, or was in the majority within `AWAY_S_MAX` of its start."""
 
     def came_back(self, away_since: float | None, now: float) -> None:
-        """Note when this node was last in the majority before this start; None for never."""
+        """Note for how long this node was away before this start.
+
+        `away_since` is when it was last in the majority; None if it never was.
+        """
         away_s = math.inf if away_since is None else now - away_since
         if away_s < -AWAY_S_MAX:  # The wall clock has gone back, which may hide any absence.
             away_s = math.inf
@@ -573,6 +639,7 @@ class CatchingUp:
         # After so long, peers may have dropped the tombstones of pins that this table still has.
         if away_since is not None and away_s > TOMBSTONE_GRACE_S:
             self._replication.away_since_ms = round(away_since * MS_PER_S)
+            # Allow for pins that peers with slow clocks stamp from now on.
             self._replication.back_since_ms = round(now * MS_PER_S) - DRIFT_MS_MAX
 
     def synced(self) -> None:
@@ -581,14 +648,19 @@ class CatchingUp:
         self._was_here_lately = True
 
     def begin(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
-        """Get the table of `peer`, unless a pull or a comparison is under way."""
+        """Get the table of `peer`, unless a pull or a comparison is under way.
+
+        `is_synced` says whether `peer` is in sync, that is, has the cluster's whole table.
+        """
         if self._replication.pulling_from is not None:
             return
         if not self._may_compare(peer, is_synced=is_synced):
+            # A copy replaces this node's table, which is only allowed before that table is in use.
             may_copy = self._is_joining and (is_synced or self._is_empty())
             self._replication.pull(peer, is_synced=is_synced, now=now, may_copy=may_copy)
         elif not self._repair.is_asking:  # If one is under way, the caller tries again soon.
             self._repair.compare(peer, now)
+            # Register the comparison as a pull, so that its end fills gaps as a pull does.
             self._replication.compare(peer, is_synced=is_synced, now=now)
 
     def _may_compare(self, peer: NodeName, *, is_synced: bool) -> bool:
@@ -596,6 +668,7 @@ class CatchingUp:
         is_likely_alike = self._was_here_lately or not is_synced
         return (
             is_likely_alike
+            # After a long absence, a comparison would spread pins that were deleted meanwhile.
             and self._replication.away_since_ms is None
             and self._replication.may_compare(peer)
             and not self._is_empty()

@@ -1,25 +1,28 @@
-"""Gets each member's pins into every other's stick table, also after a broken connection.
+"""Replicates each member's pins into every other's stick table, also after a broken connection.
 
-Each member numbers its changes in a *log*, and sends them in batches, the *deltas*. Suppose this
-node has A's log up to entry 40 when their stream breaks. On the next stream A continues at 41. If
-A's log no longer reaches back that far, this node has a *gap*, and *pulls* a whole table.
+Each member numbers its changes in a replication log, and sends them in batches called deltas.
+Suppose this node has A's log up to entry 40 when their stream breaks. On the next stream A
+continues at 41. If A's log no longer reaches back that far, this node has a gap, and has to pull a
+whole table, as a Redis replica does in a full resynchronisation.
 
-After a change of the view, a peer sends a *marker*: "you now have all my pins". A node waits for
-markers before it decides on keys that it has taken over (see `meshlb.core.pins.slots`). So the
-marker of a peer with a gap is held back until a pull has filled the gap.
+After a change of the membership, a peer sends a `ViewMarker`: "you now have all my pins". A node
+waits for these markers before it decides on keys that it has taken over (see
+`meshlb.core.pins.slots`). So the marker of a peer with a gap is held back until a pull has filled
+the gap.
 
-A pull merges chunks of records, compares the two tables, or replaces this node's table by a *copy*.
-A copy arrives as runs of packed records, and takes three steps, each of them bounded:
+A pull merges chunks of records, compares the two tables, or replaces this node's table by a bulk
+copy of the peer's. A copy arrives as batches of packed records (`TableRun`), and takes three steps,
+each of them bounded:
 
-    receiving ──▶ runs go to a table next to the one in use, which still takes deltas
-    replaying ──▶ the copy is in use; records of the replaced table are merged into it
-    done      ──▶ the replaced table is dropped; after a restart before that, replaying continues
+    receiving ──▶ batches go to a table next to the one in use, which still accepts deltas
+    replaying ──▶ the copy is in use; records of the old table are merged into it
+    done      ──▶ the old table is dropped; after a restart before that, replaying continues
 
 Two things are delayed a little, so that fewer frames are sent:
 
 * `Acks`: acknowledgements are cumulative, and only a member that leaves asks for them. They
   would otherwise be a third of the frames that a single new pin takes. Other members get them with
-  the next digest, so that a quiet member does not have to ask.
+  the next digest (the periodic summary of a table), so that a quiet member does not have to ask.
 * `Coalescing`: above `PEERS_AT_ONCE_MAX` peers, the log is sent at most every `GATHER_S`, in one
   frame to each peer. After a quiet moment it is sent at once, and so is everything that a message
   to one peer must not overtake.
@@ -56,44 +59,47 @@ COMPARE_STALL_S: Final = 10.0
 """The time without an answer after which a comparison is given up."""
 
 STALLS_MAX: Final = 3
-"""After so many stalls the wait stops growing, and the peer is asked for chunks: the slowest form
-of a pull, but the only one that every peer can serve."""
+"""The number of stalls after which the time-out stops growing, and the peer is asked for chunks.
+That is the slowest form of a pull, but the only one that every peer can serve.
+"""
 
 FEW_PINS: Final = 1_024
 """Below this many pins, pulling the table in chunks is faster than repeating a stalled comparison.
 """
 
 REPLAY_PINS: Final = 512
-"""The number of records of the replaced table that one round merges, which takes a millisecond, or
-three if all are new."""
+"""The number of records of the old table that one round merges into a peer's copy. That takes a
+millisecond, or three if all are new.
+"""
 
 DEFERRED_MAX: Final = 64
 """The most log entries that `append_deferred` holds back; a larger batch would save no more."""
 
 EARLIER_PEER: Final = NodeName("")
-"""Stands for the peer of a pull that started before this start of the node."""
+"""The placeholder for the peer of a pull that was interrupted by a restart of this node."""
 
 
 @dataclass(slots=True)
 class _Pull:
-    """A pull of a peer's table, in any of its forms."""
+    """The transfer of a peer's table to this node: in chunks, as a copy, or by a comparison."""
 
     peer: NodeName
     request: int
     from_synced: bool
     """Whether the peer was in sync, that is, had the cluster's whole table."""
     fills: frozenset[NodeName]
-    """The gaps that the end of the pull fills."""
+    """The peers whose missed log entries this node will have once the pull is complete."""
     heard_at: float
     stall_s: float
+    """For how long after `heard_at` the pull may make no progress before it is given up."""
     upto: SessionKey | None = None
-    """The last key of the chunks, or of the replaced table, so far."""
+    """The last key received in a chunk, or read from the old table; None at the beginning."""
     copy: IncomingCopy | None = None
-    """Set while runs of a copy arrive, until the copy is in use."""
+    """The peer's copy while its batches arrive; None again once it is in use."""
     is_replaying: bool = False
-    """True while the copy is in use, and the replaced table is being merged into it."""
+    """True while the copy is in use, and the old table is being merged into it."""
     is_comparison: bool = False
-    """True if `RepairSchedule` compares the tables, so the peer sends neither runs nor chunks."""
+    """True if `RepairSchedule` compares the tables, so the peer sends neither a copy nor chunks."""
     is_telling: bool = False
     """True if this node's table held pins when the pull started, which other members may lack."""
 
@@ -103,20 +109,25 @@ class Replication:
 
     def __init__(self, table: LocalTable, log: ReplicationLog, stamps: StampClock) -> None:
         self._log = log
-        self.append, self.trim = log.append, log.trim
-        """`append` queues a pin for every peer, to be sent with the next `flush`."""
+        self.append = log.append
+        """Queues a pin for every peer, to be sent with the next `flush`."""
+        self.trim = log.trim
         self._stamps = stamps
         self._positions = LogPositions()
+        """How far this node has merged the log of each peer."""
         self._store = table.store
         self._streams = table.streams
         self._counters = table.counters
         self._unplaced: set[NodeName] = set()
         """Peers that have not reported yet how far they have read this node's log."""
         self.newly_placed: list[NodeName] = []
-        """Peers that have just reported their position; the next `flush` sends them the rest."""
+        """Peers that have just reported how far they have read this node's log. The next `flush`
+        sends them the remaining entries.
+        """
         self._acks = Acks()
         self._coalescing = Coalescing()
         self._flushed_seq = 0
+        """The sequence number up to which this node's log was sent to all peers."""
         self.deferred = 0
         """How many unsent log entries can wait until something else causes a `flush`."""
         self._deferred_max = DEFERRED_MAX
@@ -125,39 +136,48 @@ class Replication:
         self._held_markers: dict[NodeName, ViewMarker] = {}
         self._pull: _Pull | None = self._left_over()
         self._pulls = 0
+        """The number of pulls started so far, which is also the latest one's request id."""
         self.pulled_from: set[NodeName] = set()
         """Peers whose whole table was pulled on the present stream."""
         self.has_pulled_synced = False
         """Whether the whole table of a member in sync has been pulled."""
         self.back_since_ms = 0
-        """The earliest stamp of a pin that was made since the end of a long absence."""
+        """The earliest stamp that a pin can have if it was made after this node's long absence."""
         self.away_since_ms: int | None = None
         """When this node was last in the majority, if it was away for longer than tombstones are
         kept. An older pin that a member in sync lacks was deleted: it is dropped, and not sent."""
         self.on_stale: Callable[[SessionKey, Pin], None] = lambda key, pin: None
         """Called to drop each pin that the cluster deleted while this node was away."""
         self.on_replaced: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
-        """Merges a record of a table that a copy has replaced; returns True if it wins."""
+        """Merges a record of the old table into the peer's copy; returns True if the record wins.
+        """
         self.stuck: Counter[NodeName] = Counter()
         """How many pulls in a row have stalled with each peer, also on earlier streams."""
         self._plain: set[NodeName] = set()
         """Peers that are asked for chunks, as a copy or a comparison with them has failed."""
         self._stalls: Counter[NodeName] = Counter()
-        """How many pulls in a row have stalled on the stream to each peer."""
+        """How many pulls in a row have stalled with each peer, on the present stream only."""
 
     def _left_over(self) -> _Pull | None:
-        """Return the pull whose replaying was interrupted when the node stopped, or None."""
+        """Return a pull that resumes merging the old table, if a restart has interrupted that."""
         if not self._store.has_replaced:
             return None
         return _Pull(
-            EARLIER_PEER, 0, False, frozenset(), 0.0, math.inf, is_replaying=True, is_telling=True
+            EARLIER_PEER,
+            request=0,
+            from_synced=False,
+            fills=frozenset(),
+            heard_at=0.0,
+            stall_s=math.inf,
+            is_replaying=True,
+            is_telling=True,
         )
 
     # Streams -----------------------------------------------------------------------------
 
     def opened(self, peer: NodeName) -> None:
         """Tell `peer`, on its new stream, how far this node has read the peer's log."""
-        self.closed(peer)
+        self.closed(peer)  # Discard what is left of an earlier stream.
         self._plain.discard(peer)
         self._unplaced.add(peer)
         self._streams.send(peer, self._positions.position(peer))
@@ -170,13 +190,17 @@ class Replication:
         self._acks.drop(peer)
         self._held_markers.pop(peer, None)
         self.pulled_from.discard(peer)
+        # A pull that is replaying already has the whole copy, and no longer needs the peer.
         if self._pull is not None and self._pull.peer == peer and not self.is_replaying:
             self._give_up()
 
     # Messages from peers -----------------------------------------------------------------
 
     def acked(self, peer: NodeName, ack: DeltaAck) -> None:
-        """Note how far `peer` has read this node's log; the first call says where to continue."""
+        """Note how far `peer` has read this node's log.
+
+        The first acknowledgement on a stream says where to resume sending the log.
+        """
         if peer in self._unplaced:
             self._unplaced.discard(peer)
             self._log.open(peer, ack.boot_id, ack.seq)
@@ -188,16 +212,22 @@ class Replication:
         """Note that the pins of `delta` were merged; entries missing before them are a gap."""
         self._counters.deltas_received += 1
         if delta.wants_ack:
+            # An empty delta is how a leaving peer asks for an immediate acknowledgement.
             self._acks.owe(peer, is_urgent=delta.after_seq == delta.upto_seq)
         else:
             self._acks.unasked.add(peer)
-        if not self._positions.advance(peer, delta):
+
+        has_gap = not self._positions.advance(peer, delta)
+        if has_gap:
             self.gaps.add(peer)
             if self._pull is not None:  # The pull may already have passed the missing keys.
                 self._pull.fills -= {peer}
 
     def hold_back(self, peer: NodeName, marker: ViewMarker) -> bool:
-        """Return whether `marker` must wait until a gap is filled; the end of a pull returns it."""
+        """Keep `marker` if log entries of `peer` are missing here; return whether it was kept.
+
+        The pull that fetches those entries returns the marker when it ends.
+        """
         if peer not in self.gaps:
             return False
         self._held_markers[peer] = marker
@@ -213,38 +243,40 @@ class Replication:
         """
         pull = self._pull
         if pull is None or pull.peer != peer or pull.request != chunk.request:
-            return []
+            return []  # The chunk belongs to a pull that is no longer under way.
         pull.heard_at = now
-        upto = chunk.pins[-1].key if chunk.pins else pull.upto
-        end = None if chunk.last else upto
-        self._log_what_is_missing(chunk, after=pull.upto, upto=end, now=now)
-        pull.upto = upto
+        last_key = chunk.pins[-1].key if chunk.pins else pull.upto
+        range_end = None if chunk.last else last_key  # The last chunk covers all remaining keys.
+        self._log_what_is_missing(chunk, after=pull.upto, upto=range_end, now=now)
+        pull.upto = last_key
         self._counters.pins_pulled += len(chunk.pins)
         return self._pulled(pull) if chunk.last else []
 
     def _pulled(self, pull: _Pull) -> list[tuple[NodeName, ViewMarker]]:
-        """End a pull whose table is complete; return the markers that waited for that."""
+        """End a pull whose table is complete; return the markers that were held back for it."""
         self._pull = None
         self.stuck.pop(pull.peer, None)
         self._plain.discard(pull.peer)
         self._stalls.pop(pull.peer, None)
         if pull.from_synced:
+            # The pins that were deleted during this node's absence have now been dropped.
             self.away_since_ms = None
         self.pulled_from.add(pull.peer)
         self.has_pulled_synced |= pull.from_synced
         self.gaps -= pull.fills
         return [
-            (name, self._held_markers.pop(name))
-            for name in sorted(pull.fills)
-            if name in self._held_markers
+            (peer, self._held_markers.pop(peer))
+            for peer in sorted(pull.fills)
+            if peer in self._held_markers
         ]
 
     def run_arrived(self, peer: NodeName, run: TableRun, now: float) -> None:
-        """Handle a run of a copy; after the last one, the copy is in use."""
+        """Store a batch of a peer's copy; the last batch makes the copy the table in use."""
         pull = self._pull
         if pull is None or pull.peer != peer or pull.request != run.request or self.is_replaying:
             return
         pull.heard_at = now
+        # Pins that this node makes from now on need later stamps than those in the copy.
         self._stamps.observe(run.stamp_ms, now)
         try:
             if pull.copy is None:
@@ -268,11 +300,14 @@ class Replication:
 
     @property
     def is_replaying(self) -> bool:
-        """Whether a copy is in use, and `replay` has work."""
+        """Whether a peer's copy is in use, and `replay` has yet to merge the old table into it."""
         return self._pull is not None and self._pull.is_replaying
 
     def replay(self, now: float) -> list[tuple[NodeName, ViewMarker]]:
-        """Merge some of the replaced table; return the markers that waited for the end of that."""
+        """Merge the next records of the old table into the peer's copy that has replaced it.
+
+        After the last record, end the pull, and return the markers that were held back for it.
+        """
         pull = self._pull
         assert pull is not None
         pull.heard_at = now
@@ -285,9 +320,11 @@ class Replication:
         return self._pulled(pull)
 
     def _merge_replaced(self, key: SessionKey, pin: Pin, now: float) -> None:
+        """Merge one record of the old table, and replicate it if peers may lack it."""
         assert self._pull is not None
-        is_lacking = self._store.get(key) is None
-        if pin.expires_at <= now or (is_lacking and self._is_stale(pin, now)):
+        is_missing_in_copy = self._store.get(key) is None
+        # Skip a pin that has expired, or that the cluster deleted while this node was away.
+        if pin.expires_at <= now or (is_missing_in_copy and self._is_stale(pin, now)):
             return
         if self.on_replaced(key, pin) and self._pull.is_telling:
             self._log.append(key, pin)
@@ -300,31 +337,41 @@ class Replication:
         upto: SessionKey | None,
         now: float,
     ) -> None:
-        theirs = {record.key: (record.epoch, record.rank, record.stamp_ms) for record in chunk.pins}
+        """Put the local pins that `chunk` lacks, or has in another version, into the log.
+
+        The chunk covers the keys above `after`, up to and including `upto`; None means no bound.
+        Pins that the cluster deleted while this node was away are dropped instead.
+        """
+        peer_versions = {
+            record.key: (record.epoch, record.rank, record.stamp_ms) for record in chunk.pins
+        }
         while page := self._store.scan(after, PINS_PER_MESSAGE_MAX):
             for key, pin in page:
                 if upto is not None and key > upto:
                     return
-                if self._is_stale(pin, now) and key not in theirs:
+                if self._is_stale(pin, now) and key not in peer_versions:
                     self.on_stale(key, pin)
-                elif theirs.get(key) == (pin.epoch, pin.rank, pin.stamp_ms):
+                elif peer_versions.get(key) == (pin.epoch, pin.rank, pin.stamp_ms):
                     continue
-                elif pin.expires_at > now:  # Peers ignore expired ones: they would be sent again.
+                # Peers ignore an expired pin, so it would only be sent again and again.
+                elif pin.expires_at > now:
                     self._log.append(key, pin)
             after = page[-1][0]
 
     def _is_stale(self, pin: Pin, now: float) -> bool:
         """Return whether `pin` is from before a long absence, so that others may have deleted it.
 
-        A fast clock may have given an old pin a later stamp. So an agreed pin is also old if its
-        stamp lies in the absence, when this node had no majority, or in the future.
+        A fast clock may have given an old pin a later stamp. So a pin that a quorum has agreed on
+        is also old if its stamp lies in the future, or in the absence, when this node had no
+        quorum.
         """
         assert self._pull is not None
         if self.away_since_ms is None or not self._pull.from_synced:
+            # Only the table of a member in sync shows that a missing pin was deleted.
             return False
-        is_since_return = self.back_since_ms <= pin.stamp_ms <= now * MS_PER_S + DRIFT_MS_MAX
+        is_made_since_return = self.back_since_ms <= pin.stamp_ms <= now * MS_PER_S + DRIFT_MS_MAX
         return pin.stamp_ms <= self.away_since_ms or (
-            pin.rank is Rank.QUORATE and not is_since_return
+            pin.rank is Rank.QUORATE and not is_made_since_return
         )
 
     # Positions ---------------------------------------------------------------------------
@@ -338,12 +385,15 @@ class Replication:
         return self._positions.position(peer)
 
     def log_end(self, peer: NodeName) -> tuple[BootId, int] | None:
-        """Return how far this node's log was sent to `peer`; None until its position is known."""
+        """Return how far this node's log was sent to `peer`, as (boot id, sequence number).
+
+        Return None until `peer` has reported how far it has read the log.
+        """
         seq = self._log.sent_seq(peer)
         return None if seq is None else (self._log.boot_id, seq)
 
     def filled(self, peer: NodeName, boot_id: BootId, seq: int) -> None:
-        """Note that a comparison has brought everything that `peer` had logged up to `seq`."""
+        """Note that a comparison has fetched everything that `peer` had logged up to `seq`."""
         self._positions.cover(peer, boot_id, seq)
         self._acks.owe(peer)
 
@@ -357,23 +407,29 @@ class Replication:
     def pull(self, peer: NodeName, *, is_synced: bool, now: float, may_copy: bool = False) -> None:
         """Ask `peer` for its table; no pull may be under way.
 
-        The table of a member in sync fills all gaps known now: anything that others send to that
-        member later, they send to this node too. The table of another member fills only its own
-        gap. With `may_copy`, a copy may replace this node's table, which must not be in use yet.
+        Args:
+            is_synced: whether `peer` is in sync. If so, its table fills all gaps known now, because
+                anything that others send to it later, they send to this node too. Otherwise the
+                table fills only the gap in that peer's own log.
+            may_copy: whether a copy may replace this node's table, which must not be in use yet.
         """
         pull = self._begin(peer, is_synced=is_synced, now=now)
         pull.is_telling = bool(self._store.scan(None, 1))
-        is_packed = may_copy and peer not in self._plain
-        self._streams.send(peer, PullRequest(pull.request, is_packed))
+        wants_copy = may_copy and peer not in self._plain
+        self._streams.send(peer, PullRequest(pull.request, wants_copy))
 
     def may_compare(self, peer: NodeName) -> bool:
         """Return False if a copy or a comparison with `peer` has failed."""
         return peer not in self._plain
 
     def compare(self, peer: NodeName, *, is_synced: bool, now: float) -> None:
-        """Start a comparison with `peer` instead of a pull; `compared` ends it."""
+        """Treat a comparison with `peer` as the current pull, until `compared` ends it.
+
+        `RepairSchedule` exchanges the messages of that comparison.
+        """
         pull = self._begin(peer, is_synced=is_synced, now=now)
         pull.is_comparison = True
+        # A small table keeps the time-out of a pull, as it can quickly be pulled in chunks instead.
         if not self._has_few_pins():
             pull.stall_s = COMPARE_STALL_S
 
@@ -383,14 +439,21 @@ class Replication:
     def _begin(self, peer: NodeName, *, is_synced: bool, now: float) -> _Pull:
         assert self._pull is None
         self._pulls += 1
-        fills = frozenset(self.gaps if is_synced else {peer})
-        stall_s = PULL_STALL_S * 2 ** min(self._stalls[peer], STALLS_MAX)
-        self._pull = _Pull(peer, self._pulls, is_synced, fills, now, stall_s)
+        gaps_filled = frozenset(self.gaps if is_synced else {peer})
+        timeout_s = PULL_STALL_S * 2 ** min(self._stalls[peer], STALLS_MAX)
+        self._pull = _Pull(
+            peer,
+            self._pulls,
+            from_synced=is_synced,
+            fills=gaps_filled,
+            heard_at=now,
+            stall_s=timeout_s,
+        )
         self._counters.pulls_started += 1
         return self._pull
 
     def compared(self, peer: NodeName) -> list[tuple[NodeName, ViewMarker]]:
-        """End the comparison with `peer`; return the markers that waited for that."""
+        """End the pull if it is a comparison with `peer`; return the markers held back for it."""
         pull = self._pull
         if pull is None or pull.peer != peer or not pull.is_comparison:
             return []
@@ -402,7 +465,7 @@ class Replication:
             self._pull.heard_at = now
 
     def postpone(self, lag_s: float, now: float) -> None:
-        """Extend the time-out of the pull by `lag_s`, the delay of this process."""
+        """Extend the time-out of the pull by `lag_s`, for which this process was held up."""
         if self._pull is not None:
             self._pull.heard_at = min(self._pull.heard_at + lag_s, now)
 
@@ -413,8 +476,8 @@ class Replication:
             return
         if now - pull.heard_at > pull.stall_s:
             self._stalls[pull.peer] += 1
-            is_small = pull.is_comparison and self._has_few_pins()
-            if is_small or self._stalls[pull.peer] >= STALLS_MAX:
+            is_small_comparison = pull.is_comparison and self._has_few_pins()
+            if is_small_comparison or self._stalls[pull.peer] >= STALLS_MAX:
                 self._plain.add(pull.peer)
             self.stuck[pull.peer] += 1
             self._give_up()
@@ -427,6 +490,7 @@ class Replication:
 
     def ask_for_acks(self) -> None:
         """Make peers acknowledge this node's log from now on, which `has_unread` needs."""
+        # This node is about to leave, so no log entry may be deferred any more.
         self.deferred = self._deferred_max = 0
         for peer, delta in self._log.ask_for_acks().items():
             self._streams.send(peer, delta)
@@ -434,23 +498,25 @@ class Replication:
     def has_unread(self, peers: Iterable[NodeName]) -> bool:
         """Return whether one of `peers` has not acknowledged all of this node's log.
 
-        Peers without a call of `opened` keep no pins, and are ignored.
+        Peers for which `opened` was not called keep no pins, and are ignored.
         """
-        readers = [p for p in peers if p in self._unplaced or self._log.sent_seq(p) is not None]
+        readers = [
+            name for name in peers if name in self._unplaced or self._log.sent_seq(name) is not None
+        ]
         return any(self._log.unread(peer) for peer in readers)
 
     # Sending -----------------------------------------------------------------------------
 
     def append_deferred(self, key: SessionKey, pin: Pin) -> None:
-        """Do as `append`, but do not ask for a `flush`, unless many such entries wait."""
+        """Add a pin to the log without causing a `flush`, unless `DEFERRED_MAX` entries wait."""
         self._log.append(key, pin)
         self.deferred = min(self.deferred + 1, self._deferred_max)
 
     @property
     def has_unsent(self) -> bool:
         """Whether `flush` has something to do, now or at `next_deadline`."""
-        has_news = self._log.last_seq > self._flushed_seq + self.deferred
-        return has_news or bool(self.newly_placed or self._acks.owed)
+        has_new_entries = self._log.last_seq > self._flushed_seq + self.deferred
+        return has_new_entries or bool(self.newly_placed or self._acks.owed)
 
     def flush(
         self, peers: Collection[NodeName], *, table_now: float, addressed: Iterable[NodeName] = ()
@@ -461,10 +527,11 @@ class Replication:
         it at once, because they are about to get messages that must not overtake it.
         """
         self.deferred = 0
-        has_news = self._log.last_seq > self._flushed_seq
-        if self._coalescing.is_held_back(len(peers), table_now, has_news=has_news):
+        has_new_entries = self._log.last_seq > self._flushed_seq
+        if self._coalescing.is_held_back(len(peers), table_now, has_news=has_new_entries):
+            # `dict.fromkeys` removes duplicates, and keeps the order.
             self._send_log(dict.fromkeys((*addressed, *self.newly_placed)), table_now)
-        elif has_news or self.newly_placed:
+        elif has_new_entries or self.newly_placed:
             self._send_log(peers, table_now)
             self._flushed_seq = self._log.last_seq
         for peer in self._acks.due(table_now):
@@ -472,7 +539,7 @@ class Replication:
         self.newly_placed = []
 
     def acknowledge(self, peer: NodeName) -> None:
-        """Acknowledge the deltas of `peer` that did not ask for it, as a frame is sent anyway."""
+        """Send `peer` the acknowledgement that it did not ask for, along with a digest."""
         if peer in self._acks.unasked:
             self._acks.unasked.remove(peer)
             self._streams.send(peer, self._positions.position(peer))
@@ -491,20 +558,22 @@ class Replication:
 
 
 ACK_S: Final = 0.05
+"""How long requested acknowledgements are delayed, so that one covers several deltas."""
 
 
 class Acks:
-    """Decides when to acknowledge which peers: at `due_at`, or infinity if there are none."""
+    """Decides when to acknowledge the deltas of which peers, so that few frames are needed."""
 
     def __init__(self) -> None:
         self.owed: dict[NodeName, None] = {}
-        """The peers that wait for an acknowledgement."""
+        """The peers that wait for an acknowledgement; the dict serves as an ordered set."""
         self.unasked: set[NodeName] = set()
-        """The peers that get an acknowledgement with their next digest."""
+        """The peers that have not asked for an acknowledgement, and get it with the next digest."""
         self.due_at = math.inf
+        """When the peers in `owed` are acknowledged; infinity if there are none."""
 
     def owe(self, peer: NodeName, *, is_urgent: bool = False) -> None:
-        """Note that log entries of `peer` were merged; `is_urgent`: acknowledge in this round."""
+        """Schedule an acknowledgement for `peer`; if `is_urgent`, it is sent in this round."""
         self.owed[peer] = None
         if is_urgent:
             self.due_at = -math.inf
@@ -517,7 +586,7 @@ class Acks:
             self.due_at = math.inf
 
     def due(self, now: float) -> list[NodeName]:
-        """Return the peers to acknowledge now; called at the end of each round."""
+        """Remove and return the peers to acknowledge now; called at the end of each round."""
         if not self.owed:
             return []
         self.due_at = min(self.due_at, now + ACK_S)
@@ -530,23 +599,29 @@ class Acks:
 
 
 PEERS_AT_ONCE_MAX: Final = 32
-"""The number of peers that get each change at once; with more, changes are collected for a
-moment."""
+"""The most peers that get each change at once. With more peers, changes are batched for `GATHER_S`.
+"""
 
 GATHER_S: Final = 0.02
-"""The additional delay until members that have not claimed a pin see it."""
+"""How long changes are batched in a large cluster. Members that have not claimed a pin see it this
+much later.
+"""
 
 
 class Coalescing:
-    """Decides when the log is sent to many peers: at `due_at`, or infinity if it is idle."""
+    """Limits how often the log is sent in a large cluster, so that changes share a frame."""
 
     def __init__(self) -> None:
         self._flushed_at = -math.inf
         self.due_at = math.inf
+        """When the entries that are held back must be sent; infinity if there are none."""
 
-    def is_held_back(self, peers: int, now: float, *, has_news: bool) -> bool:
-        """Return whether to wait; called whenever the log could be sent to a number of `peers`."""
-        if peers > PEERS_AT_ONCE_MAX and now < self._flushed_at + GATHER_S:
+    def is_held_back(self, peer_count: int, now: float, *, has_news: bool) -> bool:
+        """Return whether sending the log has to wait; if not, assume that it is sent now.
+
+        This is called whenever the log could be sent. `has_news` says whether it has new entries.
+        """
+        if peer_count > PEERS_AT_ONCE_MAX and now < self._flushed_at + GATHER_S:
             if has_news:
                 self.due_at = self._flushed_at + GATHER_S
             return True

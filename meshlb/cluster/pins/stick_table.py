@@ -1,8 +1,9 @@
 """The stick table of a member as its proxy sees it, and the clock by which its pins expire.
 
-`MemberTable` looks pins up in the local replica, and *claims* new ones: it asks the key's primary
-and backup to agree on a backend. A pin made without that agreement is *provisional*. With
-`mode = "strict"`, only agreed pins start or move a session:
+`MemberTable` looks pins (stick-table entries) up in the local replica. For a new pin it makes a
+claim: it asks the two members in charge of the key, its primary and its backup, to agree on a
+backend. A pin made without that agreement is provisional. With `mode = "strict"`, only agreed pins
+start or move a session:
 
 * a claim is refused if this node is in a minority;
 * a claim is refused if it ends in a pin that primary and backup have not agreed on;
@@ -10,7 +11,8 @@ and backup to agree on a backend. A pin made without that agreement is *provisio
 * a key that the proxy has generated is claimed like any other: until this node notices that the
   others are gone, no other node could refuse it.
 
-A claim that is under way when the majority is lost ends in a provisional pin: `core.pins.primary`.
+A claim that is under way when the majority is lost ends in a provisional pin; see
+`core.pins.primary`.
 
 Spec: protocol/spec/pins.md.
 """
@@ -32,7 +34,7 @@ OnClaimed = Callable[[Pin | NoQuorumError], None]
 
 
 class MemberTable:
-    """Implements `meshlb.core.affinity.table.StickTable` in the process of the member itself."""
+    """Implements `meshlb.core.affinity.table.StickTable` in the node's main process."""
 
     def __init__(
         self,
@@ -52,13 +54,17 @@ class MemberTable:
         self.why_unusable: Callable[[PoolName, BackendName], str] = lambda pool, backend: ""
         """Returns why a backend cannot be used now, for the history of the keys that leave it."""
         self.check_move: Callable[[PoolName, BackendName, Callable[[bool], None]], None] = (
-            lambda pool, backend, then: then(True)
+            lambda pool, backend, on_checked: on_checked(True)
         )
-        """Calls back with whether keys may leave a backend: perhaps only this node is at fault."""
+        """A hook that calls back with whether sessions may fail over from a backend. They may not
+        if only this node is at fault, and others still reach the backend.
+        """
         self.claim_balanced: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
         """A hook that may choose another backend, and then calls `claim_as_proposed`."""
         self.claim_shared: Callable[[Proposal, OnClaimed], None] = self.claim_as_proposed
-        """A hook that may delay the claim of a shared key, and then calls `claim_balanced`."""
+        """A hook that may delay the claim of a key which many clients share, and then calls
+        `claim_balanced`.
+        """
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key` in the local replica that is live at `now`."""
@@ -74,22 +80,34 @@ class MemberTable:
         elif proposal.backend == INQUIRED:
             self._inquire(proposal, on_done)
         elif proposal.is_failover and self.look_up(proposal.key, self._now()) is not None:
-            then = partial(self._move, proposal, on_done)
-            self.check_move(proposal.pool, proposal.moved_from, then)
+            # Before a live session is moved, find out whether other nodes still reach its backend.
+            on_checked = partial(self._move, proposal, on_done)
+            self.check_move(proposal.pool, proposal.moved_from, on_checked)
         else:
             self.claim_balanced(proposal, on_done)
 
     def _inquire(self, inquiry: Proposal, on_done: OnClaimed) -> None:
-        """Answer with the pin that is asked about, if any. A worker may be unable to read that."""
-        key = inquiry_key(inquiry.key)
-        if (pin := self.look_up(key, self._now())) is not None:
+        """Look up a pin for the caller, without creating one if there is none.
+
+        An inquiry is a claim of a dummy key. The primary sends its earlier pins ahead of its
+        answer, so afterwards the real key's pin is here if it exists. That pin is passed to
+        `on_done`, because a worker may be unable to read it; otherwise the claim's own result is.
+        """
+        real_key = inquiry_key(inquiry.key)  # This turns the dummy key back into the real one.
+        if (pin := self.look_up(real_key, self._now())) is not None:
             on_done(pin)
         else:
             self.claim_as_proposed(
-                inquiry, lambda it: on_done(self.look_up(key, self._now()) or it)
+                inquiry,
+                lambda dummy_result: on_done(self.look_up(real_key, self._now()) or dummy_result),
             )
 
     def _move(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
+        """Go on with a failover, once `check_move` has said whether the session may move.
+
+        If it may not, and is still pinned to that backend, answer with the existing pin; in strict
+        mode, refuse instead.
+        """
         pin = None if may_move else self.look_up(proposal.key, self._now())
         if pin is None or pin.backend != proposal.moved_from:
             self.claim_balanced(proposal, on_done)
@@ -99,21 +117,28 @@ class MemberTable:
             on_done(pin)
 
     def claim_as_proposed(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Put a claim to the cluster, unless the strict mode refuses it."""
+        """Send a claim to the cluster without further hooks, unless strict mode refuses it."""
         if proposal.moved_from:
-            why = self.why_unusable(proposal.pool, proposal.moved_from)
-            why = why if proposal.is_failover else "the old proxy has moved the session"
-            self._pins.history.moving(proposal.key, proposal.moved_from_epoch, why)
+            reason = self.why_unusable(proposal.pool, proposal.moved_from)
+            if not proposal.is_failover:
+                # This follows a move by the proxy that meshlb is replacing.
+                reason = "the old proxy has moved the session"
+            self._pins.history.moving(proposal.key, proposal.moved_from_epoch, reason)
+
         if not self.is_strict:
             self._pins.claim_soon(proposal, on_done)
         elif self._is_quorate():
             self._pins.claim_soon(proposal, lambda pin: on_done(self._if_agreed(pin)))
         else:
+            # Without the majority, strict mode starts no session, but lets an existing one go on.
             pin = self._renewed_in_grace(proposal)
             on_done(pin or self._refused("this node is in a minority of the cluster"))
 
     def _renewed_in_grace(self, proposal: Proposal) -> Pin | None:
-        """Renew an agreed pin that has only just expired: its last use may not have extended it."""
+        """Renew and return an agreed pin that has only just expired; None if there is no such pin.
+
+        Not every use of a pin extends it, so the session may have been used within its ttl.
+        """
         key = proposal.key
         ttl_s = proposal.ttl_s
         now = self._now()
@@ -125,7 +150,7 @@ class MemberTable:
 
     async def claim(self, proposal: Proposal) -> Pin:
         """Claim a pin from a task; see `claim_soon`."""
-        return await answer_of(lambda take: self.claim_soon(proposal, take))
+        return await answer_of(lambda on_done: self.claim_soon(proposal, on_done))
 
     def _if_agreed(self, pin: Pin) -> Pin | NoQuorumError:
         if pin.rank is not Rank.QUORATE:
@@ -133,10 +158,15 @@ class MemberTable:
         return pin
 
     def create_unclaimed(self, proposal: Proposal, *, epoch: int | None = None) -> Pin:
-        """Pin a key that no other node can be claiming, and replicate it."""
+        """Pin a key that no other node can be claiming, and replicate the pin.
+
+        `epoch` is the version of a pin that is restored from a sticky cookie or from a backup. It
+        is None for a key that this node has just generated; strict mode claims such a key instead.
+        """
         assert epoch is not None or not self.is_strict
         pin, is_new = self._replica.create_unclaimed(proposal, epoch=epoch or 0, now=self._now())
         if is_new and epoch == 0 and proposal.by is KeySource.COOKIE:
+            # Other nodes can restore this pin from the same cookie, so it need not be sent at once.
             self._pins.on_stored_from_cookie(proposal.key, pin)
         elif is_new:
             self._pins.on_stored(proposal.key, pin)
@@ -158,7 +188,7 @@ class MemberTable:
             self._pins.on_stored(key, extended)
 
     def touch_unseen(self, key: SessionKey, ttl_s: float) -> None:
-        """Do nothing, because the member sees all of its pins."""
+        """Do nothing: unlike a worker process, the main process can read all of its pins."""
 
     def unpin(self, key: SessionKey) -> bool:
         """Replace a live pin with a tombstone, cluster-wide; return False if there is none.
@@ -173,7 +203,7 @@ class MemberTable:
 
 
 class TableClock:
-    """Table time, by which the pins of a node expire; must be created inside trio.
+    """The clock by which the pins of a node expire ("table time"); must be created inside trio.
 
     It is the wall clock at the start plus the monotonic seconds of trio's clock since. So it never
     jumps while the process lives, and can be compared across restarts of the node.

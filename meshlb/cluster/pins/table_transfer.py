@@ -1,9 +1,9 @@
-"""Sends this node's table to other members.
+"""Sends this node's whole stick table to the members that pull it, for example when they join.
 
-A joining node *pulls* the whole stick table. It asks either for a *copy*, which replaces its own
-table and comes in runs (batches of records in the store's format), or for *chunks* of records
-that it merges one by one. A peer gets one part in each round of the loop, and only while its stream
-has room, so that it delays nobody. All times are table time.
+A peer asks for one of two forms. A copy replaces the peer's own table, and is sent as batches of
+records in the store's packed format (`TableRun`). Chunks have records that the peer merges one by
+one. A peer gets one part in each round of the loop, and only while its send buffer has space, so
+that it delays nobody. All times are table time, the clock by which pins expire.
 
 Spec: protocol/spec/replication.md, "Pulls" and "Copies".
 """
@@ -38,9 +38,10 @@ class ChunkSender:
         self._store = store
         self._request = request
         self._after: SessionKey | None = None
+        """The last key sent so far; None at the beginning."""
 
     def next_part(self, *, stamp_ms: int, now: float) -> PullChunk:
-        """Return the next chunk."""
+        """Return the next chunk; the last one is empty. Only `CopySender` needs `stamp_ms`."""
         page = self._store.scan(self._after, PINS_PER_MESSAGE_MAX)
         if page:
             self._after = page[-1][0]
@@ -49,51 +50,63 @@ class ChunkSender:
 
 
 class CopySender:
-    """Cuts this node's table into runs, for a peer that has asked for a copy."""
+    """Cuts this node's table into batches of packed records, for a peer that wants a copy."""
 
     def __init__(self, store: TableStore, request: int) -> None:
         self._request = request
         self._store = store
         self._after: SessionKey | None = None
+        """The last key sent so far; None at the beginning."""
         self._names = NameNumbers()
-        """This copy's own numbering of names, as the store may reuse a number meanwhile."""
+        """The numbers by which packed records refer to pools, backends and nodes. Each copy has its
+        own numbering, as the store may reuse a number meanwhile.
+        """
         self._names_told = 0
         self._checksums_sent: int | None = 0
-        """The number of buckets whose checksums were sent; None once the receiver has to compute
-        them."""
+        """The number of buckets (key ranges) whose checksums were sent; None once the receiver has
+        to compute the checksums itself.
+        """
 
     def next_part(self, *, stamp_ms: int, now: float) -> TableRun:
-        """Return the next run.
+        """Return the next batch; `stamp_ms` is the latest stamp that this node has seen or made.
 
         Records are read together with the checksums of the buckets that end with them, so that both
-        match, whatever is written between two runs.
+        match, whatever is written between two batches.
 
         Raises:
             StoreError: the records cannot be packed.
         """
-        run = self._store.pack_run(self._after)
-        records = renumbered(run.records, old=self._store.names, new=self._names)
-        names = tuple(map(RunName, self._names.since(self._names_told, RUN_NAMES_MAX)))
+        batch = self._store.pack_run(self._after)
+        records = renumbered(batch.records, old=self._store.names, new=self._names)
+        new_names = tuple(map(RunName, self._names.since(self._names_told, RUN_NAMES_MAX)))
         now_ms = round(now * MS_PER_S)
-        if len(names) == RUN_NAMES_MAX:  # Records only follow once all names were sent.
-            self._names_told += len(names)
-            nothing = PackedPins(b""), PackedEnds(b""), ()
-            return TableRun(self._request, now_ms, stamp_ms, names, *nothing, last=False)
-        self._names_told += len(names)
-        self._after = run.upto
-        checksums = self._checksums_upto(run.buckets_upto)
-        is_last = run.upto is None
+
+        # A name has to arrive before or with the records that use it. If there may be more new
+        # names than fit, send only names; the next call reads the same records again.
+        if len(new_names) == RUN_NAMES_MAX:
+            self._names_told += len(new_names)
+            no_records = PackedPins(b""), PackedEnds(b""), ()
+            return TableRun(self._request, now_ms, stamp_ms, new_names, *no_records, last=False)
+
+        self._names_told += len(new_names)
+        self._after = batch.upto
+        checksums = self._checksums_upto(batch.buckets_upto)
+        is_last = batch.upto is None
         return TableRun(
-            self._request, now_ms, stamp_ms, names, records, run.ends, checksums, last=is_last
+            self._request, now_ms, stamp_ms, new_names, records, batch.ends, checksums, last=is_last
         )
 
     def _checksums_upto(self, bucket: int | None) -> tuple[Hash64, ...]:
+        """Return the checksums not sent yet of the buckets below `bucket`, and count them as sent.
+
+        `bucket` is None if the batch ends inside a bucket. From then on no checksums are sent.
+        """
         if bucket is None or self._checksums_sent is None:
-            self._checksums_sent = None  # A bucket that spans two runs may change in between.
+            self._checksums_sent = None  # A bucket that spans two batches may change in between.
             return ()
-        told = self._checksums_sent
+        first_unsent = self._checksums_sent
         self._checksums_sent = bucket
-        return tuple(map(self._store.buckets.checksum_of, range(told, bucket)))
+        return tuple(map(self._store.buckets.checksum_of, range(first_unsent, bucket)))
 
 
 class PullServer:
@@ -108,7 +121,7 @@ class PullServer:
         self._counters = table.counters
         self._stamps = stamps
         self.served: dict[NodeName, ChunkSender | CopySender] = {}
-        """The peers that are being sent the table."""
+        """The peers that are being sent the table, each with the object that produces its parts."""
         self._failed: set[NodeName] = set()
         """The peers for which a copy could not be packed on the present stream."""
 
@@ -118,14 +131,16 @@ class PullServer:
         self._failed.discard(peer)
 
     def asked(self, peer: NodeName, request: PullRequest) -> None:
-        """Start to send the table to `peer`; `serve` does so as far as its stream has room."""
+        """Start a transfer of the table to `peer`; `serve` sends its parts."""
         if peer in self.served or len(self.served) < PULLS_SERVED_MAX:
-            sender = CopySender if request.packed and peer not in self._failed else ChunkSender
-            self.served[peer] = sender(self._store, request.request)
+            sender_class = (
+                CopySender if request.packed and peer not in self._failed else ChunkSender
+            )
+            self.served[peer] = sender_class(self._store, request.request)
             self._counters.pulls_served += 1
 
     def serve(self, *, table_now: float) -> bool:
-        """Send one part to each peer that wants the table and has room.
+        """Send one part to each peer that is pulling the table, if its send buffer has space.
 
         Returns:
             True if there is more to send at once.
@@ -136,7 +151,8 @@ class PullServer:
                 try:
                     part = sender.next_part(stamp_ms=self._stamps.last_ms, now=table_now)
                 except StoreError:
-                    del self.served[peer]  # Its pull stalls, and the next one gets chunks.
+                    # The peer's pull will time out, and its next pull gets chunks.
+                    del self.served[peer]
                     self._failed.add(peer)
                     continue
                 self._streams.send(peer, part)

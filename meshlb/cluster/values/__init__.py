@@ -1,1 +1,1 @@
-"""The replicated values of a member; `core.consensus` agrees on them."""
+"""A member's part of the replicated key-value store; `core.consensus` has the protocol."""

@@ -1,6 +1,7 @@
 """Detects a slow, hung or failed disk by timing the flushes of the key-value store.
 
-It causes no flush itself, so an idle node stays asleep.
+The results are the node's own health checks, by which a sick node hands work to others. The sensor
+causes no flush itself, so an idle node stays asleep.
 
 Spec: protocol/spec/values.md, "Sick members".
 """
@@ -21,34 +22,41 @@ QUICK_S: Final = 0.025
 fewer than that took `QUICK_S` or more. The gap keeps similar disks from being rated differently."""
 
 SLOW_FLUSHES: Final = 5
-"""The number of slow flushes that make a disk slow: few, as a throttled disk is mostly quick."""
+"""The number of slow flushes that make a disk slow. It is low, because most flushes of a throttled
+disk are still quick.
+"""
 
 RECENT_FLUSHES: Final = 30
 RECENT_S: Final = 30.0
-"""How many flushes are judged, and for how long after the last slow one."""
+"""How many flushes are considered, and for how long after the last slow one."""
 
 SMALL_BYTES: Final = 256 * 1024
-"""The largest flush that is judged; a larger one is slow because of this node's own work."""
+"""The largest flush that is considered; a larger one is slow because of its size alone."""
 
 T = TypeVar("T")
 
 
 class DiskSensor:
-    """The durations of recent flushes."""
+    """Records the durations of recent flushes, and rates the disk by them."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._began_at: float | None = None
+        """When the flush that is under way began; None if there is none."""
         self._slow_at = 0.0
         self._took_s = deque([0.0] * RECENT_FLUSHES, maxlen=RECENT_FLUSHES)
 
     def timed(self, flush: Callable[[], T], size_bytes: int) -> Callable[[], T]:
-        """Return `flush`, measured in its own thread so that a late event loop does not count."""
+        """Wrap `flush` in a function that records how long it takes.
+
+        The wrapper runs in the disk thread, so that a late event loop does not distort the result.
+        """
 
         def run() -> T:
             began_at = self._began_at = self._clock()
             outcome = flush()
-            self._began_at, ended_at = None, self._clock()
+            self._began_at = None
+            ended_at = self._clock()
             if size_bytes <= SMALL_BYTES:
                 self._took_s.append(ended_at - began_at)
                 if ended_at - began_at >= SLOW_S:
@@ -58,18 +66,26 @@ class DiskSensor:
         return run
 
     def readings(self, me: NodeName, failure: str | None, *, needs_proof: bool) -> list[Reading]:
-        """Return the disk's fault, if any. With `needs_proof`, a quick disk gets a reading too."""
+        """Return the result of the disk's health check, or an empty list if there is none.
+
+        Args:
+            failure: why the disk accepts no writes; None if it does.
+            needs_proof: whether to report a quick disk too, because another node's disk is slow.
+        """
         now = self._clock()
         began_at = self._began_at
-        took_s = sorted(self._took_s.copy())
+        durations_s = sorted(self._took_s.copy())  # The disk thread may append to it meanwhile.
         waited_s = 0.0 if began_at is None else now - began_at
-        if waited_s > HUNG_S + 2 * took_s[0]:  # A disk that is always this slow is not hung.
+        # Allow for twice the quickest flush, because a disk that is always this slow is not hung.
+        if waited_s > HUNG_S + 2 * durations_s[0]:
             return [Reading(me, Check.DISK_HUNG, amount=round(waited_s * 1000))]
         if failure is not None:
             return [Reading(me, Check.DISK_FAILED, detail=failure)]
-        often_s = took_s[-SLOW_FLUSHES]
-        if often_s >= SLOW_S and now < self._slow_at + RECENT_S:
-            return [Reading(me, Check.DISK_SLOW, amount=round(often_s * 1000))]
-        if needs_proof and often_s < QUICK_S:
+
+        # `SLOW_FLUSHES` of the recent flushes took at least this long.
+        nth_slowest_s = durations_s[-SLOW_FLUSHES]
+        if nth_slowest_s >= SLOW_S and now < self._slow_at + RECENT_S:
+            return [Reading(me, Check.DISK_SLOW, amount=round(nth_slowest_s * 1000))]
+        if needs_proof and nth_slowest_s < QUICK_S:
             return [Reading(me, Check.DISK_SLOW, is_failing=False)]
         return []

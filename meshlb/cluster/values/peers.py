@@ -1,8 +1,8 @@
-"""Tells the agreement on values which members there are, and passes on their messages.
+"""Feeds the key-value store's consensus with the members, their streams and their messages.
 
-The *agreement* is the consensus on the keys of Redis clients (`core.consensus`). It gets one event
-for each change, and no streams of members that do not support values. In a node that keeps no
-values, the events are dropped.
+The consensus (`core.consensus`) decides on the keys of Redis clients. It gets one event for each
+change, but never learns of streams to members that do not support the store. In a node that keeps
+no values, the events are dropped.
 
 Spec: protocol/spec/values.md.
 """
@@ -24,11 +24,11 @@ from meshlb.wire.values import Abstention, ValuesMessage, VotersState
 from meshlb.wire.versions import Feature
 
 VALUES_MESSAGES: Final[frozenset[type]] = frozenset(get_args(ValuesMessage))
-"""The messages for the agreement on values."""
+"""The types of the messages that belong to the key-value store's consensus."""
 
 
 class ValuePeers:
-    """Connects the agreement on values to the members of the cluster."""
+    """Turns changes of members and streams into events for the key-value store's consensus."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
@@ -45,15 +45,15 @@ class ValuePeers:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether this node has gained or lost the majority since the agreement was told."""
+        """Whether this node has gained or lost the majority since its last `MembersChanged`."""
         last = self._last_view
         return last is not None and last.has_majority != self._membership.has_majority
 
     def opened(self, link: Link) -> None:
-        """Report a new stream."""
+        """Report a new stream, if the peer takes part in the consensus."""
         if link.supports(VotersState):
-            knows_packed = link.dialect.has(Feature.PACKED_BALLOTS)
-            self._emit(PeerConnected(link.name, link.supports(Abstention), knows_packed))
+            supports_packed_ballots = link.dialect.has(Feature.PACKED_BALLOTS)
+            self._emit(PeerConnected(link.name, link.supports(Abstention), supports_packed_ballots))
 
     def closed(self, link: Link) -> None:
         """Report that a stream has closed."""
@@ -61,7 +61,7 @@ class ValuePeers:
             self._emit(PeerLost(link.name))
 
     def heard(self, link: Link, messages: tuple[ValuesMessage, ...]) -> None:
-        """Pass on the messages about values in a frame."""
+        """Pass on the consensus messages from one frame of a peer."""
         self._emit(PeerMessages(link.name, messages))
 
     def view_changed(self) -> None:
@@ -73,9 +73,11 @@ class ValuePeers:
         view = MembersChanged(
             live=frozenset(reported_zones),
             founders=membership.count,
+            # The first voters may be chosen if there are none yet, but not by a witness.
             may_found=not (membership.voters or membership.me.is_witness)
             and membership.ownership.quorate,
             has_majority=membership.has_majority,
+            # Pass no zones until every live member has reported its own.
             zones=zones if len(zones) == len(reported_zones) else {},
             witnesses=frozenset(member.name for member in live if member.is_witness),
         )

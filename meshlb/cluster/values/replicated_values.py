@@ -1,25 +1,24 @@
 """Reads and writes the replicated key-value store for this node's Redis commands.
 
-A `SET` needs a majority of the voters. The consensus for that, the *agreement*, is a pure state
-machine (`core.consensus.agreement`). `ReplicatedValues` runs it in `meshlb.cluster.member_loop`,
-keeps the commands that wait for it, and enforces the size limits. Events are collected, and the
-next round handles them.
+A `SET` needs a majority of the voters. The consensus protocol for that (CASPaxos) is a state
+machine without I/O, in `core.consensus.agreement`. `ReplicatedValues` runs that machine in
+`meshlb.cluster.member_loop`, holds the commands that wait for it, and enforces the size limits.
 
-Messages that depend on records of this node are sent once these are on disk. A thread waits for the
-disk while rounds continue; everything that they store meanwhile is written by the next commit,
-however much it is. Messages that depend on the disks of others are sent at once.
+A command goes from `change_soon` into a queue of events, which the loop's next round handles. In
+each round, the loop calls `decide` (run the consensus), `commit` (write the store), `tell` (send to
+peers) and `answer` (complete commands).
+
+Messages that depend on records of this node are sent once these records are on disk. A thread waits
+for the disk while rounds continue; everything that those rounds store meanwhile is written by the
+next commit, however much it is. Messages that depend on the disks of others are sent at once.
 
 While the disk accepts no writes, this member abstains: it does not vote, other members read and
 write for its clients, and it tries the disk again every second. The same happens if the disk is so
-slow that too much waits for it, or if the agreement finds that others would wait for this member.
+slow that too much waits for it, or if the consensus finds that others would wait for this member.
 
-A command goes from `change_soon` into the queue of events. In each *round*, the loop calls `decide`
-(run the agreement), `commit` (write the store), `tell` (send to peers) and `answer` (end commands).
-`_lane` is this object's handle in that loop. Clients give expiry times as *dates*, and the store
-has them by the cluster's clock; `frame` has the offset (see `core.clock.cluster_clock`).
-
-A member is *behind* if its disk may lack acknowledged writes. It is *ahead* if it may have writes
-that were made in a minority, and that no majority has adopted yet.
+Clients give expiry times as calendar time, whereas the store keeps them by the cluster's clock,
+which runs by monotonic time. `frame` has the offset between the two (see
+`core.clock.cluster_clock`).
 
 Spec: protocol/spec/values.md.
 """
@@ -96,9 +95,10 @@ if TYPE_CHECKING:
     from meshlb.store.values.lmdb_values import LmdbValues
 
 EVENTS_PER_ROUND_MAX: Final = 64
-"""The number of events that one round handles; the next round handles the others after other tasks
-had their turn. This many take some milliseconds, and a commit of a single client can bring
-hundreds."""
+"""The number of events that one round handles; the next round handles the others, after other tasks
+have had a chance to run. This many take some milliseconds, and a commit of a single client can
+bring hundreds.
+"""
 
 GATHER_FROM: Final = 8
 GATHER_S: Final = 0.000_25
@@ -110,32 +110,36 @@ per command, at most `GATHER_S_MAX`. A write takes two or three rounds, so the d
 0.75 ms per write. That permits over 1,000 writes a second; a node's CPU is the tighter limit."""
 
 CHANGES_WAITING_MAX: Final = 20_000
-"""The number of commands that may wait for the agreement; further ones are refused."""
+"""The number of commands that may wait for the consensus; further ones are refused."""
 
 ASK_AGAIN_S: Final = 1.0
-"""When to ask the others again for their keys: their streams may have been replaced."""
+"""How long `sync_keys` waits before it asks the other members for their keys again, as a request is
+lost if its stream is replaced.
+"""
 
 LACKS_POLL_S: Final = 0.05
 """How often `sync_keys` checks whether this member has received the keys that it lacked."""
 
 RANGE_KEYS_MAX: Final = KEY_BALLOTS_PER_MESSAGE_MAX
 RANGE_BYTES_MAX: Final = 1024 * 1024
-"""`read_range` ends its range after so many records or bytes, because clients wait meanwhile."""
+"""The most records and bytes that one `read_range` reads, because clients wait meanwhile."""
 
 RETRY_S: Final = 1.0
 """The time between two attempts to write to a disk that has failed."""
 
 WALL_CLOCK_S: Final = 1.0
-"""How often the agreement is told the time of the wall clock."""
+"""How often the consensus machine, which reads no clock itself, is given the time."""
 
 STALL_S: Final = 1.5
-"""After this long without a round, the process was suspended: rounds come at least every second."""
+"""The gap between two rounds that shows that the process was suspended. Normally there is a round
+at least every second.
+"""
 
 LAG_STEP_S: Final = 0.1
 """How often there is a round while commands wait, so that this process notices when it lags."""
 
 LAG_S_MIN: Final = 0.02
-"""A round that is less late is the normal jitter of an event loop."""
+"""The delay of a round above which it counts as lag; less is an event loop's normal jitter."""
 
 SIGNS_S: Final = 0.25
 """How long the next round waits for signs of life from clients after this process was suspended.
@@ -149,18 +153,20 @@ rest on provisional data from the time without a majority."""
 
 UNSENT_MAX: Final = 65_536
 UNWRITTEN_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Limits for what waits for the disk: the number of effects plus their changed keys, and the bytes
-of values. Beyond them the node acts as if the disk were full."""
+"""The limits on what may wait for the disk: the number of effects plus their changed keys, and the
+bytes of values. Beyond them the node acts as if the disk were full.
+"""
 
 DELETIONS_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The space for tombstones at a node without Redis clients, such as a witness. Other nodes have
-their `max_total` for that, and this is its default."""
+"""The space for tombstones at a node without Redis clients, such as a witness. Other nodes use
+their option `max_total` for that, whose default is the same.
+"""
 
 SLOW_S: Final = 1.0
 """The duration from which a commit is logged as slow."""
 
 TIMES_MAX: Final = 4_096
-"""The number of durations that are kept before they are summed up."""
+"""The number of durations that are buffered before they are added to their histogram."""
 
 T = TypeVar("T")
 
@@ -172,8 +178,9 @@ class ValuesRoom:
     """The limits on the size of values."""
 
     total_bytes: int
-    """The limit for all values with their keys. Deletion records that are kept for absent voters
-    may take the same amount again."""
+    """The limit for all values with their keys. Tombstones that are kept for absent voters may take
+    the same amount again.
+    """
     value_bytes: int
     """The limit for one value."""
 
@@ -193,15 +200,15 @@ class DurationSum:
 
     def sum_up(self) -> Histogram:
         """Return the histogram of all durations so far."""
-        new = self._new
+        buffered_s = self._new
         self._new = []
-        self._histogram.add(new)
+        self._histogram.add(buffered_s)
         return self._histogram
 
 
 @dataclass(slots=True)
 class ValuesCounters:
-    """Counters since the start of the process."""
+    """The durations and refusals of clients' commands since the start of the process."""
 
     reads: DurationSum = field(default_factory=DurationSum)
     writes: DurationSum = field(default_factory=DurationSum)
@@ -210,36 +217,44 @@ class ValuesCounters:
 
 
 class ReplicatedValues(Machine[Effect]):
-    """Implements `meshlb.core.consensus.value.SharedValues` during one membership.
+    """Implements `meshlb.core.consensus.value.SharedValues` while this node is a member.
 
     Attributes:
-        machine: the agreement.
+        machine: the consensus state machine.
+        room: the limits on the size of values.
         clock: reads the monotonic clock of the loop.
-        clock_ms: reads the cluster's date, in milliseconds since 1970.
-        frame: how such dates relate to stored expiry times.
-        counters: the counters of commands.
+        clock_ms: reads the cluster's calendar time, in milliseconds since 1970.
+        frame: how that calendar time relates to the clock of stored expiry times.
+        counters: the durations and refusals of commands.
         degraded: why the disk accepts no writes; None if it does.
-        disk: how long flushes take.
+        disk: measures how long flushes take.
         on_stored: called with each key whose record here has changed.
         on_expired: called with each key whose value has expired; only one member of the cluster is
             notified.
         on_voters: called with the voters whenever they change.
         on_clusters: called when this member or a peer may have joined another cluster, before any
             peer is told.
-        on_behind: called with whether this member is behind, to be saved for the next start.
-        on_ahead: called with whether this member is ahead, whenever that changes.
-        memory_restored: set once this process turns out to run from a snapshot with memory.
+        on_behind: called with whether this member is behind, that is, its disk may lack
+            acknowledged writes. The flag is to be saved for the next start.
+        on_ahead: called with whether this member is ahead, whenever that changes. It is ahead if it
+            may have writes that were made in a minority, and that no majority has adopted yet.
+        memory_restored: set once this process turns out to have been resumed from a snapshot of the
+            machine that included its memory.
     """
 
     on_ahead: Callable[[bool], None] = staticmethod(lambda is_ahead: None)
     _was_ahead: bool | None = None
+    """The last value passed to `on_ahead`; None before the first round."""
 
     withdraws_deadlines = True  # Each `next_deadline` cancels the loop's previous timer.
 
     _listed: tuple[trio.lowlevel.Task, ListedKeys] | None = None
-    """The keys that a task has just got from the others, because this member abstains."""
+    """The result of the latest `sync_keys` while this member abstains, with the task that called
+    it. Such a member stores nothing, so that task's next `keys` answers from here. The next round
+    clears it.
+    """
     _reported_voters: VotersProven | None = None
-    """The voters as last reported while this member abstains."""
+    """The voters that were last passed to `on_voters` while this member abstains."""
 
     def __init__(
         self,
@@ -256,14 +271,15 @@ class ReplicatedValues(Machine[Effect]):
         """Store the dependencies; nothing happens before `run` or `begin`.
 
         Args:
-            machine: the agreement; its records are in `store`.
+            machine: the consensus state machine; its records are in `store`.
             store: the records on disk; the caller closes it.
             room: the limits on the size of values.
             streams: the streams to the other members.
             loop: the loop of the member; the caller runs it.
             thread: waits for the disk, if the store is flushed with each commit.
-            wall_ms: reads the cluster's date, in milliseconds since 1970.
-            may_divide: returns whether all members can read a key divided among several values.
+            wall_ms: reads the cluster's calendar time, in milliseconds since 1970.
+            may_divide: returns whether all members can read a Redis key whose elements are divided
+                among several values.
         """
         self.machine = machine
         self._store = store
@@ -271,7 +287,9 @@ class ReplicatedValues(Machine[Effect]):
         self._streams = streams
         self._thread = thread
         self.clock_ms = wall_ms
-        self.clock, self._lane = loop.now, loop.add(self)
+        self.clock = loop.now
+        self._lane = loop.add(self)
+        """Schedules the rounds of this object in the member's loop."""
         self._may_divide = may_divide
         self._removed_voters = RemovedVoters()
         self.counters = ValuesCounters()
@@ -285,15 +303,21 @@ class ReplicatedValues(Machine[Effect]):
         self.on_behind: Callable[[bool], None] = lambda is_behind: None
         self.memory_restored = trio.Event()
         self._events: list[Event] = []
+        """The events that wait for the next round."""
         self._untaken: dict[bytes, int] = {}
-        """The token of each key's last queued command; a local read must not overtake it."""
+        """For each key, the token of its last command in `_events`, which a local read must not
+        overtake.
+        """
         self._unsent = 0
-        """The number of effects that wait for the next commit, and of the changed keys in them."""
+        """The number of effects that wait for the next commit, plus the changed keys in them."""
         self._flushing_since: float | None = None
+        """When the flush that is under way began; None if there is none."""
         self._waiting: dict[int, _Command] = {}
+        """The commands that have not been answered yet, by token."""
         self._listing: dict[int, Callable[[bytes | ListedKeys | None], None]] = {}
-        """Callers that wait until this member knows all keys of a range, by token."""
+        """The callbacks of the `sync_keys` calls that are under way, by token."""
         self._token = 0
+        """The latest token, which is the number that ties a request to its answer."""
         self._is_running = False
         self.now = self.clock()
         """When the latest round started."""
@@ -302,11 +326,13 @@ class ReplicatedValues(Machine[Effect]):
         self._goes_on_at = -math.inf
         """When the next round may start after a suspension."""
         self._retry_at = -math.inf
+        """When a failed disk is tried again."""
         self._alone_at = -math.inf
-        """When there were last too few reachable voters."""
+        """When this member last reached too few voters for a majority."""
         self._tells_time_at = self._checks_lag_at = -math.inf
+        """When the consensus is next given the time, and when a round next checks for lag."""
         self._due_at = math.inf
-        """The deadline of the agreement, which only a round changes."""
+        """The next deadline of the consensus machine, cached because only a round changes it."""
 
     # Interface for commands --------------------------------------------------------------
 
@@ -314,18 +340,19 @@ class ReplicatedValues(Machine[Effect]):
         self,
         key: bytes,
         change: Change[Any],
-        take: Callable[[Any], None],
+        on_done: Callable[[Any], None],
         *,
         since: Ballot | None = None,
         resolve: Resolve | None = None,
         is_versioned: bool = False,
     ) -> None:
-        """Read and change a value in one atomic step; see `SharedValues`.
+        """Read and change a value in one atomic step; see `SharedValues.change_soon`.
 
-        With `is_versioned` the answer is a `VersionedAnswer`.
+        `on_done` is called with the answer, or with an exception. With `is_versioned` the answer is
+        a `VersionedAnswer`.
         """
         self._token += 1
-        command = _Command(self._token, key, change, since, is_versioned, resolve, take, self)
+        command = _Command(self._token, key, change, since, is_versioned, resolve, on_done, self)
         refusal = self._refusal(key)
         if refusal is not None:
             command.end(refusal)
@@ -335,23 +362,29 @@ class ReplicatedValues(Machine[Effect]):
         self.receive(command)
 
     def known(self, key: bytes) -> Value | None:
-        """Return the value of `key` if a lease allows a local read; None means "ask the voters"."""
+        """Return the value of `key` if a lease allows a local read; else None, to ask voters."""
         if key in self._untaken or self.degraded is not None:
             return None
         value = self.machine.leased(key, self.clock())
         if value is not None:
-            if self.frame.offset_ms:
+            if (
+                self.frame.offset_ms
+            ):  # Convert the expiry from the cluster's clock to calendar time.
                 value = moved(value, -self.frame.offset_ms)
-            self.counters.reads.add(0.0)
-            if self.machine.is_renewal_due:
+            self.counters.reads.add(0.0)  # A local read waits for nothing.
+            if self.machine.is_renewal_due:  # The next round renews the lease.
                 self._lane.wake()
         return value
 
     def delete_hidden(self, key: bytes) -> None:
-        """Delete a value that has expired by an unconfirmed clock, so that it cannot reappear."""
+        """Delete a value for good, although it already seems to have expired.
+
+        While the cluster's clock is only estimated, such a value is hidden but kept. It would
+        reappear if the estimate turned out to be wrong, even though a client has deleted its key.
+        """
         if self.frame.is_guess and self._is_running:
             self.machine.delete_hidden(key, self.clock())
-            self.receive(self._time())  # The round commits it.
+            self.receive(self._time())  # Any event causes a round, which commits the deletion.
 
     async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
         """Read and change a value from a task; see `change_soon`.
@@ -360,48 +393,56 @@ class ReplicatedValues(Machine[Effect]):
             ChangedError: the version of the value is not `since`; nothing was done.
             ValuesError: nothing was changed; or the outcome is unknown, if the error says so.
         """
-        return await answer_of(lambda take: self.change_soon(key, change, take, since=since))
+        return await answer_of(lambda on_done: self.change_soon(key, change, on_done, since=since))
 
     async def fetch(self, key: bytes) -> VersionedAnswer[Value | None]:
         """Return the value of a key, and its version."""
 
-        def look(present: Value | None) -> tuple[Value | None, Value | None]:
-            return present, present
+        def read_only(present: Value | None) -> tuple[Value | None, Value | None]:
+            return present, present  # The new value is the old one, and is also the answer.
 
-        def ask(take: Callable[[VersionedAnswer[Value | None] | Exception], None]) -> None:
-            self.change_soon(key, look, take, is_versioned=True)
+        def start_read(
+            on_done: Callable[[VersionedAnswer[Value | None] | Exception], None],
+        ) -> None:
+            self.change_soon(key, read_only, on_done, is_versioned=True)
 
-        return await answer_of(ask)
+        return await answer_of(start_read)
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
-        """Make sure that this member knows all keys after `after`; see `SharedValues`."""
+        """Bring this member up to date on the keys above `after`; see `SharedValues.sync_keys`.
+
+        Return the last key that is up to date now, or None if all further keys are.
+        """
         self._refuse_if_behind()
         self._token += 1
         token = self._token
         answers: list[bytes | ListedKeys | None] = []
-        has_come = trio.Event()
+        answered = trio.Event()
 
-        def take(answer: bytes | ListedKeys | None) -> None:
+        def on_answer(answer: bytes | ListedKeys | None) -> None:
             answers.append(answer)
-            has_come.set()
+            answered.set()
 
-        self._listing[token] = take
-        ends_at = self.clock() - self.stalled_s + CHANGE_TIMEOUT_S
+        self._listing[token] = on_answer
+        # The deadline leaves out the time for which this process is suspended or late.
+        deadline = self.clock() - self.stalled_s + CHANGE_TIMEOUT_S
         try:
-            while not answers and self._note_time(self.clock()) - self.stalled_s < ends_at:
+            while not answers and self._note_time(self.clock()) - self.stalled_s < deadline:
                 self.receive(RangeAsked(token, after, limit))
                 with trio.move_on_after(ASK_AGAIN_S):
-                    await has_come.wait()
+                    await answered.wait()
+            # A member that was away, or is new, may still be receiving records.
             while self._lacks_keys:
-                if self._note_time(self.clock()) - self.stalled_s >= ends_at:
+                if self._note_time(self.clock()) - self.stalled_s >= deadline:
                     break
                 await trio.sleep(LACKS_POLL_S)
         finally:
             del self._listing[token]
             self.receive(RangeAsked(token, after, 0))  # A limit of 0 cancels the request.
+
         if not answers:
             raise NoMajorityError("too few members answer; nothing was changed")
-        if isinstance(answers[0], ListedKeys):
+        if isinstance(answers[0], ListedKeys):  # This member abstains, so it has stored nothing.
             self._listed = trio.lowlevel.current_task(), answers[0]
             return answers[0].upto
         return answers[0]
@@ -413,10 +454,16 @@ class ReplicatedValues(Machine[Effect]):
             ValuesError: this member does not have all keys.
         """
         if self._listed is not None and self._listed[0] is trio.lowlevel.current_task():
+            # This member abstains, and the calling task has just fetched the keys from others.
             now_ms = self._time().wall_ms
-            listed = self._listed[1].expiries_ms
-            live = (key for key, at_ms in listed.items() if not is_past(at_ms, now_ms))
-            return [key for key in live if key > (after or b"")][:limit]
+            expiries_ms = self._listed[1].expiries_ms
+            live_keys = (
+                key
+                for key, expires_at_ms in expiries_ms.items()
+                if not is_past(expires_at_ms, now_ms)
+            )
+            return [key for key in live_keys if key > (after or b"")][:limit]
+
         if self.machine.abstains:
             raise ValuesError("MISCONF", self.machine.abstains)
         self._refuse_if_behind()
@@ -432,16 +479,20 @@ class ReplicatedValues(Machine[Effect]):
         """Return the next values from this member's store, after a comparison with a majority.
 
         Any majority has a voter with the last confirmed change of a key, or with a later one. So
-        the newest record needs no further round trip, but it may be of a change under way.
+        the newest record needs no further round trip, but it may belong to a change under way.
 
         Raises:
             ValuesError: too few members answer, or this member does not have all keys.
         """
-        upto, machine = await self.sync_keys(after, RANGE_KEYS_MAX), self.machine
+        upto = await self.sync_keys(after, RANGE_KEYS_MAX)
+        machine = self.machine
         if machine.abstains or machine.is_alone or not (machine.has_all and self.is_final):
+            # The local records may not be the agreed ones. So return only the keys; None tells the
+            # caller to read each value from the cluster.
             keys = self.keys(after, RANGE_KEYS_MAX, upto)
             upto = keys[-1] if len(keys) == RANGE_KEYS_MAX else upto
             return ValueRange([(key, None) for key in keys], upto)
+
         found: list[tuple[bytes, Value | None]] = []
         size_bytes = 0
         offset_ms = self.frame.offset_ms
@@ -449,7 +500,7 @@ class ReplicatedValues(Machine[Effect]):
         for count, (key, value) in enumerate(stored, 1):
             if upto is not None and key > upto:
                 break
-            if value is not None:
+            if value is not None:  # None is a deleted or expired value.
                 found.append((key, moved(value, -offset_ms) if offset_ms else value))
                 size_bytes += len(value.data)
             if count == RANGE_KEYS_MAX or size_bytes >= RANGE_BYTES_MAX:
@@ -457,6 +508,7 @@ class ReplicatedValues(Machine[Effect]):
         return ValueRange(found, upto)
 
     def _refuse_if_behind(self) -> None:
+        """Raise an error if this member has missed writes, and the voters with them are absent."""
         if voters := self.machine.awaited_voters:
             raise MissedWritesError(voters)
 
@@ -466,6 +518,7 @@ class ReplicatedValues(Machine[Effect]):
         machine = self.machine
         if machine.has_all or machine.abstains:
             return False
+        # A member that is neither a voter nor in sync is about to become a voter.
         return machine.is_voter or not machine.is_in_sync
 
     @property
@@ -478,8 +531,8 @@ class ReplicatedValues(Machine[Effect]):
     def size_bytes(self) -> int:
         """The size of all values with their keys, as this member knows them."""
         # While this member abstains, the voter that writes for it (its delegate) reports the size.
-        there = self.machine.delegate_bytes
-        return self._store.size_bytes if there is None else there
+        delegate_bytes = self.machine.delegate_bytes
+        return self._store.size_bytes if delegate_bytes is None else delegate_bytes
 
     @property
     def room_bytes(self) -> int:
@@ -488,12 +541,12 @@ class ReplicatedValues(Machine[Effect]):
 
     @property
     def may_divide(self) -> bool:
-        """Whether all members can read a key whose elements are divided among several values."""
+        """Whether all members can read a Redis key that is spread over several values."""
         return self._may_divide()
 
     @property
     def is_alone(self) -> bool:
-        """Whether too few voters are reachable, so that later changes may override present ones."""
+        """Whether this member reaches no majority of voters, so its writes may be overridden."""
         return self.machine.is_alone
 
     @property
@@ -502,6 +555,7 @@ class ReplicatedValues(Machine[Effect]):
         return self.clock() >= self._alone_at + FINAL_AFTER_S and not self.frame.is_guess
 
     def _refusal(self, key: bytes) -> ValuesError | None:
+        """Return why a new command for `key` is refused at once, or None if it is accepted."""
         if not 1 <= len(key) <= KEY_BYTES_MAX:
             return ValuesError("ERR", f"a key must have 1 to {KEY_BYTES_MAX} bytes")
         if len(self._waiting) >= CHANGES_WAITING_MAX:
@@ -519,13 +573,14 @@ class ReplicatedValues(Machine[Effect]):
     # Start and end -----------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Start to handle events; the caller runs the disk's thread, and finally calls `stop`."""
-        self._is_running, self.now = True, self.clock()
+        """Start to handle events; the caller runs the disk thread, and finally calls `stop`."""
+        self._is_running = True
+        self.now = self.clock()
         self.machine.limit_deletions(self.room.total_bytes or DELETIONS_BYTES_MAX)
         self._lane.wake()
 
     async def run(self) -> None:
-        """Take part, and wait for the disk, until cancelled."""
+        """Take part in the consensus, and run the thread that flushes the disk, until cancelled."""
         self.begin()
         async with trio.open_nursery() as nursery:
             if self._store.is_durable:
@@ -541,14 +596,14 @@ class ReplicatedValues(Machine[Effect]):
         self._thread.finish()
 
     def stop(self) -> None:
-        """Stop taking part, as the store is about to be closed."""
+        """Stop taking part in the consensus, as the store is about to be closed."""
         self._is_running = False
         self._events.clear()
 
     # Rounds ------------------------------------------------------------------------------
 
     def receive(self, event: Event) -> None:
-        """Pass an event to the agreement with the next round, which is soon.
+        """Queue an event for the consensus machine, and have a round run soon.
 
         Late votes of the slower voters are dropped, as nothing waits for them.
         """
@@ -560,23 +615,27 @@ class ReplicatedValues(Machine[Effect]):
         """Follow a change of the cluster's time, and store it with the next commit."""
         self.frame = frame
         self.machine.use_time(frame, time, steps)
-        others = (each for each in self._events if type(each) is not WallClock)
-        self._events = [self._time(), *others]
+        # Queued readings of the old time are out of date, and the new one has to come first.
+        other_events = (event for event in self._events if type(event) is not WallClock)
+        self._events = [self._time(), *other_events]
         self._lane.wake()
 
     def _time(self) -> WallClock:
-        """Return the present time for the agreement, which reads no clock itself."""
+        """Return an event with the cluster's clock, as the consensus reads no clock itself."""
         return WallClock(self.clock_ms() + self.frame.offset_ms, self.clock())
 
     def next_deadline(self) -> float:
         """Return when a round is due even without events; infinity for never."""
         if not self._is_running:
             return math.inf
-        if self.now < self._goes_on_at:
+        if self.now < self._goes_on_at:  # No round runs right after a suspension; see `SIGNS_S`.
             return self._goes_on_at
+
         due = self._due_at
         if self.degraded is not None and self._retry_at > self.now:
             due = min(due, self._retry_at)
+
+        # Lag only has to be measured while a client waits, because it extends that client's limit.
         if not (self._waiting or self._listing):
             self._checks_lag_at = -math.inf
             return min(due, self._tells_time_at)
@@ -585,16 +644,23 @@ class ReplicatedValues(Machine[Effect]):
         return min(due, self._tells_time_at, self._checks_lag_at)
 
     def _note_time(self, now: float, late_s: float = 0.0) -> float:
-        """Return `now`; if this process was suspended or is late, extend all time limits."""
-        previous = self.now
+        """Extend all time limits if this process was suspended or is late; return `now`.
+
+        `late_s` is by how much the current round has missed its deadline.
+        """
+        previous_round_at = self.now
         lag_s = min(late_s, now - self.now)
-        stalled_s = now - previous
+        gap_s = now - previous_round_at
         self.now = now
-        if stalled_s > STALL_S:
-            stalled_s -= LAG_STEP_S  # Each round uses up some time, so that limits are reached.
-            self.stalled_s += stalled_s
-            self._events.insert(0, ProcessPaused(stalled_s))
-            if previous >= self._goes_on_at:  # Else a starved process would never get a round.
+
+        # The machine has to learn of a delay before any event that arrived during it.
+        if gap_s > STALL_S:
+            # Count a little of the gap as normal time, so that time limits are eventually reached.
+            gap_s -= LAG_STEP_S
+            self.stalled_s += gap_s
+            self._events.insert(0, ProcessPaused(gap_s))
+            # Do not wait twice in a row, or a process starved of CPU would never get a round.
+            if previous_round_at >= self._goes_on_at:
                 self._goes_on_at = now + SIGNS_S
                 self._lane.wake_at(self._goes_on_at)
         elif lag_s > LAG_S_MIN:
@@ -603,15 +669,21 @@ class ReplicatedValues(Machine[Effect]):
         return now
 
     def decide(self, now: float, late_s: float) -> tuple[list[Effect], list[Effect]] | None:
-        """Run the agreement; return the effects for now, and those that wait for the commit."""
+        """Run the consensus machine on the queued events, and on its timers.
+
+        Return the effects to carry out at once, and those that wait for the commit; or None to skip
+        this round.
+        """
         if not self._is_running:
             return None
         if self._note_time(now, late_s) < self._goes_on_at:
-            return None
+            return None  # This process was just suspended; see `SIGNS_S`.
         if now >= self._tells_time_at:
             self._tells_time_at = next_tick(now, WALL_CLOCK_S)
             self._events.append(self._time())
         self._listed = None
+
+        # Take the events for this round from the queue.
         machine = self.machine
         events = self._events
         if len(events) <= EVENTS_PER_ROUND_MAX:
@@ -623,9 +695,10 @@ class ReplicatedValues(Machine[Effect]):
             for event in events:
                 if isinstance(event, ChangeAsked) and self._untaken.get(event.key) == event.token:
                     del self._untaken[event.key]
+
         if machine.is_alone:
             self._alone_at = now
-        clusters_seen = machine.clusters_seen
+        previous_clusters_seen = machine.clusters_seen
         effects = self._abstain_if_due(now) if self.degraded is not None or machine.is_sick else []
         if events:
             effects += machine.receive_all(events, now)
@@ -633,70 +706,88 @@ class ReplicatedValues(Machine[Effect]):
         if self._due_at <= now:
             effects += machine.handle_timer(now)
             self._due_at = machine.next_deadline()
+
+        # Report what has changed in the machine's state.
         if machine.is_ahead is not self._was_ahead:
             self._was_ahead = machine.is_ahead
             self.on_ahead(machine.is_ahead)
-        if machine.clusters_seen != clusters_seen:
+        if machine.clusters_seen != previous_clusters_seen:
             self.on_clusters()
         if machine.abstains:
             effects = self._without_disk(effects, now)
-        at_once: list[Effect] = []
-        later: list[Effect] = []
+
+        immediate: list[Effect] = []
+        after_commit: list[Effect] = []
         for effect in effects:
             if effect.at_once:
-                at_once.append(effect)
+                immediate.append(effect)
             else:
-                later.append(effect)
-                self._unsent += 1 + len(effect.keys) if type(effect) is Stored else 1
-        return at_once, later
+                after_commit.append(effect)
+                self._unsent += (1 + len(effect.keys)) if type(effect) is Stored else 1
+        return immediate, after_commit
 
     def _abstain_if_due(self, now: float) -> list[Effect]:
-        """Begin or end an abstention, and return its effects."""
+        """Stop or resume voting, as this node's disk and speed require; return the effects."""
         machine = self.machine
-        since = self._flushing_since
-        is_hung = since is not None and now > since + HUNG_S
-        reason = ""
+        flushing_since = self._flushing_since
+        is_hung = flushing_since is not None and now > flushing_since + HUNG_S
+        reason = ""  # An empty reason means that this member votes.
         if self.degraded is not None:
             reason = f"this node cannot write to its disk: {self.degraded}"
         elif machine.should_abstain(is_disk_hung=is_hung):
             reason = "this node is too slow to vote"
         if reason == machine.abstains:
             return []
+
         effects: list[Effect] = []
-        if not machine.abstains:
+        if not machine.abstains:  # The abstention begins now.
             self._reported_voters = None
+            # Drop the votes and answers that wait for the disk, and fail the commands concerned.
             error = ValuesError("MISCONF", f"{reason}; the change may still take effect")
             withdrawn = self._lane.withdraw(_ends_with_vote)
-            effects += [ChangeFailed(it.token, error) for it in withdrawn if type(it) is ChangeDone]
+            effects += [
+                ChangeFailed(effect.token, error)
+                for effect in withdrawn
+                if type(effect) is ChangeDone
+            ]
         return effects + machine.abstain(reason, now, takes_records=self.degraded is None)
 
     def _without_disk(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Report the voters at once, so that pins keep their majority; return the other effects."""
+        """Pass the voters to `on_voters` while this member abstains; return the other effects.
+
+        A `VotersProven` effect would wait for a commit that may never come. But the stick table
+        needs the voters in order to keep its majority.
+        """
         machine = self.machine
-        if machine.is_alone:  # The member that acts for this one may just have reported it.
+        if machine.is_alone:  # The voter that acts for this member may just have reported that.
             self._alone_at = now
         if machine.voters is not self._reported_voters and machine.is_vote_written:
             self._reported_voters = machine.voters
             self.on_voters(machine.voters)
-        return [each for each in effects if not isinstance(each, VotersProven)]
+        return [effect for effect in effects if not isinstance(effect, VotersProven)]
 
     def end_round(self, now: float) -> None:
         """Abstain if too much waits for the disk, and plan the next round."""
-        is_behind = self._unsent > UNSENT_MAX or self._store.unflushed_bytes > UNWRITTEN_BYTES_MAX
-        if is_behind and self.degraded is None:
+        is_disk_overloaded = (
+            self._unsent > UNSENT_MAX or self._store.unflushed_bytes > UNWRITTEN_BYTES_MAX
+        )
+        if is_disk_overloaded and self.degraded is None:
             self._fail("the disk is too slow")
         if self._events:
             self._lane.wake()
         elif self._flushing_since is not None and len(self._waiting) >= GATHER_FROM:
+            # Under load, delay the next round to batch more commands; see `GATHER_S_MAX`.
             self._lane.gathers_until = now + min(len(self._waiting) * GATHER_S, GATHER_S_MAX)
 
     def commit(self) -> Commit:
-        """Write everything stored so far; the thread does that if the store is to be flushed."""
+        """Write everything stored so far; if the store needs a flush, the disk thread does that."""
         if not self._is_running or self._thread.is_ending:
             return FAILED
         if self.degraded is not None and self.clock() < self._retry_at:
             return FAILED
+
         try:
+            # The store may ask for a commit to be repeated at once, so this is a loop.
             while (write := self._store.begin_commit()) is not None:
                 began_at = self.clock()
                 if self._store.is_durable:
@@ -713,13 +804,17 @@ class ReplicatedValues(Machine[Effect]):
         except StoreError as error:
             self._fail(str(error))
             return FAILED
+
         self._unsent = 0
         if self.degraded is not None:
             self._recover()
         return DONE
 
     def _flushed(self, outcome: Any) -> None:
-        """Release everything that waited for a flush, and start the next one if needed."""
+        """Release the effects that waited for a flush, and start the next commit.
+
+        `outcome` is what the store's write function has returned in the disk thread.
+        """
         assert self._flushing_since is not None
         now = self.clock()
         _warn_if_slow(now - self._flushing_since)
@@ -730,12 +825,13 @@ class ReplicatedValues(Machine[Effect]):
             self._lane.flushed(now, is_written=False)
             self._fail(str(error))
             return
+
         if not self._is_running:
             return
         if is_written and self.degraded is not None:
             self._recover()
         self._lane.flushed(now, is_written=is_written)
-        if self._events:  # These belong to the next commit, too.
+        if self._events:  # Let a round handle these first, so that they share the next commit.
             self._lane.wake()
         else:
             self._lane.commit(now)
@@ -743,15 +839,16 @@ class ReplicatedValues(Machine[Effect]):
     def _recover(self) -> None:
         _log.info("writing key-value data to disk works again")
         self.degraded = None
-        if self.machine.is_disk_behind:  # A read-only disk could not even note that.
+        if self.machine.is_disk_behind:  # A read-only disk could not even save this flag.
             self.on_behind(True)
         self._lane.wake()
 
     def _fail(self, reason: str) -> None:
-        """Note that the disk accepts no writes; the next round abstains."""
+        """Note that the disk accepts no writes; this member stops voting in the next round."""
         if self.degraded is None:
             _log.error("cannot write key-value data to disk: refusing commands", reason=reason)
-        self.degraded, self._retry_at = reason, self.clock() + RETRY_S
+        self.degraded = reason
+        self._retry_at = self.clock() + RETRY_S
         self._lane.wake()
 
     def tell(self, effects: Sequence[Effect], now: float) -> Sequence[Effect]:
@@ -768,9 +865,10 @@ class ReplicatedValues(Machine[Effect]):
                         self.on_stored(key)
                     except Exception:
                         report_bug("Redis clients")
-            elif isinstance(effect, (ChangeDone, ChangeFailed)):  # A union takes longer.
+            elif isinstance(effect, (ChangeDone, ChangeFailed)):  # A tuple is faster than a union.
                 answers.append(effect)
             elif isinstance(effect, OwnVote):
+                # This member's own vote is now on disk, so it counts, like that of a peer.
                 if not self.machine.are_late((effect.answer,)):
                     self.receive(effect)
             elif isinstance(effect, Expired):
@@ -786,7 +884,7 @@ class ReplicatedValues(Machine[Effect]):
                 _log_restore(effect)
                 if effect.has_memory:
                     self.memory_restored.set()
-            else:
+            else:  # The effect is a `StraysOffered`.
                 _log.warning(
                     "offered the cluster the key-value data that this node stored while separated"
                     " from it; counts the keys taken and those it had already",
@@ -803,11 +901,12 @@ class ReplicatedValues(Machine[Effect]):
             if answer.token in self._listing and isinstance(answer, ChangeDone):
                 self._listing[answer.token](answer.answer)
                 continue
-            waiting = self._waiting.pop(answer.token, None)
-            if waiting is not None:
-                waiting.end(answer.answer if isinstance(answer, ChangeDone) else answer.error)
+            command = self._waiting.pop(answer.token, None)
+            if command is not None:
+                command.end(answer.answer if isinstance(answer, ChangeDone) else answer.error)
 
     def _report_voters(self, change: VotersChanged) -> None:
+        """Log a new list of voters, and warn if the change puts data at risk."""
         names = [voter.name for voter in change.voters]
         _log.info(
             "voters changed; the new list has this serial number",
@@ -815,6 +914,7 @@ class ReplicatedValues(Machine[Effect]):
             voters=names,
         )
         self._removed_voters.voters_changed(names)
+        # The list marks an outdated voter by a flag in the number of its store.
         if outdated := [voter.name for voter in change.voters if voter.store & OUTDATED]:
             _log.warning(
                 "voters have missed too many deletions; they vote again once they have a new copy"
@@ -837,6 +937,7 @@ class ReplicatedValues(Machine[Effect]):
 def _ends_with_vote(effect: Effect) -> bool:
     """Return whether to drop an effect that waits for the disk when this member stops voting."""
     if isinstance(effect, Send):
+        # A `LeaseEnd` is still needed, or its receiver would keep reading an old value locally.
         return not isinstance(effect.message, LeaseEnd)
     return isinstance(effect, (ChangeDone, VotersProven))
 
@@ -866,7 +967,7 @@ _NOTHING_SEEN: Final = object()
 
 
 class _Command(ChangeAsked):
-    """The change of a client, with the limits that apply to it, and the receiver of its answer."""
+    """A client's change of one key, with the limits that apply to it, and its callback."""
 
     def __init__(
         self,
@@ -876,31 +977,37 @@ class _Command(ChangeAsked):
         since: Ballot | None,
         is_versioned: bool,
         resolve: Resolve | None,
-        take: Callable[[Any], None],
+        on_done: Callable[[Any], None],
         values: ReplicatedValues,
     ) -> None:
         super().__init__(token, key, change, since, is_versioned, WAITS_SINCE_MS.get())
         self._resolve = resolve
-        self._take = take
+        self._take = on_done
         self._values = values
         self._began_at = values.clock()
         self._frame = values.frame
-        if self.waits_since_ms:
+        """The relation of calendar time to the cluster's clock when the command began."""
+        if self.waits_since_ms:  # Convert it from calendar time to the cluster's clock.
             self.waits_since_ms += self._frame.offset_ms
         self._stalled_s = values.stalled_s
         """The total delay of this process when the command began; later delays extend its limit."""
         self._is_waited_for = ASKER.get()
-        """A function that tells whether the client still waits; None: write in any case."""
+        """A function that returns whether the client still waits; None to write in any case."""
         self._is_write = False
         self._seen: Value | object | None = _NOTHING_SEEN
+        """The stored value to which the change was last applied."""
         self._made: tuple[Value | None, Any] = None, None
         """The new value and the answer for `_seen`, cached because the proposer may ask again."""
 
     def outcome(self, stored: Value | None) -> tuple[Value | None, Any]:
-        """Resolve the value, change it, and check the limits; an error becomes the answer."""
+        """Apply the change to `stored`, and check the limits; return the new value and the answer.
+
+        If the change raises an error or is refused, the value stays, and the error is the answer.
+        """
         frame = self._values.frame
         try:
-            if stored is not self._seen or frame is not self._frame:  # Mostly, nothing has changed.
+            # Usually the cached outcome still holds when the proposer asks again.
+            if stored is not self._seen or frame is not self._frame:
                 resolve = self._resolve
                 if frame.offset_ms or frame is not self._frame:
                     self._made = self._change_by_dates(stored)
@@ -908,43 +1015,56 @@ class _Command(ChangeAsked):
                     present = stored if stored is None or resolve is None else resolve(stored)
                     self._made = self.change(present)
                 self._seen = stored
-            after, _ = self._made
-            self._is_write = after is not stored
-            refusal = self._refusal(stored, after) if self._is_write else None
-        except Exception as error:  # The exception must not reach the shared agreement.
+
+            new_value, _ = self._made
+            self._is_write = new_value is not stored
+            refusal = self._refusal(stored, new_value) if self._is_write else None
+        except Exception as error:  # It must not reach the consensus, which all commands share.
             return stored, error
         return self._made if refusal is None else (stored, refusal)
 
     def _change_by_dates(self, stored: Value | None) -> tuple[Value | None, Any]:
-        """Apply the change, converting the stored expiry time to a date and back."""
+        """Apply the change, converting the stored expiry time to calendar time and back."""
         offset_ms = self._values.frame.offset_since(self._frame)
         resolve = self._resolve
-        shown = stored and moved(stored, -offset_ms)
-        after, answer = self.change(shown if shown is None or resolve is None else resolve(shown))
-        if after is shown:
-            return stored, answer
-        if stored and shown and after and after.expires_at_ms == shown.expires_at_ms:
-            return Value(after.data, stored.expires_at_ms), answer
-        return after and moved(after, offset_ms), answer
+        client_value = stored and moved(stored, -offset_ms)
+        present = client_value if client_value is None or resolve is None else resolve(client_value)
+        new_value, answer = self.change(present)
 
-    def _refusal(self, stored: Value | None, after: Value | None) -> ValuesError | None:
-        """Return why `after` may not be written: it comes too late, or there is no room."""
+        if new_value is client_value:
+            return stored, answer  # Returning the very same object marks the command as a read.
+        if (
+            stored
+            and client_value
+            and new_value
+            and new_value.expires_at_ms == client_value.expires_at_ms
+        ):
+            # The expiry is unchanged, so keep the stored one instead of converting it back.
+            return Value(new_value.data, stored.expires_at_ms), answer
+        return new_value and moved(new_value, offset_ms), answer
+
+    def _refusal(self, stored: Value | None, new_value: Value | None) -> ValuesError | None:
+        """Return why `new_value` may not be written (too late, or too large); None if it may."""
         if self._is_late():
-            about = "this node was too slow to start the command; nothing was changed"
-            return ValuesError("TRYAGAIN", about)
-        if after is None or self.key.startswith(OWN_KEYS):
+            message = "this node was too slow to start the command; nothing was changed"
+            return ValuesError("TRYAGAIN", message)
+        # The size limits apply neither to deletions nor to meshlb's own keys.
+        if new_value is None or self.key.startswith(OWN_KEYS):
             return None
-        room = self._values.room
-        value_bytes = len(after.data)
-        if value_bytes > room.value_bytes:
-            return ValuesError("ERR", f"a value may have at most {room.value_bytes:,} bytes")
-        more_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))
-        if more_bytes > 0 and self._values.size_bytes + more_bytes > room.total_bytes:
+        limits = self._values.room
+        value_bytes = len(new_value.data)
+        if value_bytes > limits.value_bytes:
+            return ValuesError("ERR", f"a value may have at most {limits.value_bytes:,} bytes")
+        added_bytes = value_bytes + (len(self.key) if stored is None else -len(stored.data))
+        if added_bytes > 0 and self._values.size_bytes + added_bytes > limits.total_bytes:
             return StoreFullError()
         return None
 
     def _is_late(self) -> bool:
-        """Return whether the command timed out or its client left: it might undo later writes."""
+        """Return whether the command has timed out, or its client has left.
+
+        Carrying it out now might undo writes that were made since.
+        """
         values = self._values
         stalled_s = values.stalled_s - self._stalled_s
         if values.now >= self._began_at + stalled_s + CHANGE_TIMEOUT_S:
@@ -952,7 +1072,7 @@ class _Command(ChangeAsked):
         return self._is_waited_for is not None and not self._is_waited_for()
 
     def end(self, answer: Any) -> None:
-        """Pass on the command's answer or error, and count it."""
+        """Count the command, and pass its answer or error to the callback."""
         try:
             try:
                 self._count(answer)
@@ -968,5 +1088,5 @@ class _Command(ChangeAsked):
         elif isinstance(answer, ValuesError):
             counters.refused[answer.code] += 1
         elif not isinstance(answer, Exception):
-            times = counters.writes if self._is_write else counters.reads
-            times.add(self._values.clock() - self._began_at)
+            durations = counters.writes if self._is_write else counters.reads
+            durations.add(self._values.clock() - self._began_at)

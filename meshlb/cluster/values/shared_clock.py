@@ -2,9 +2,11 @@
 
 Suppose one node's wall clock jumps an hour ahead: by that clock, it would expire keys an hour
 early. So members broadcast their clock readings, and `meshlb.core.clock.cluster_clock` derives a
-common time. This module exchanges these reports, has the time *reviewed* (checked against them and
-the wall clock), and saves it for the next start. A starting node has only a *guess*, from its saved
-time and its wall clock. A *step* is a jump of a clock.
+common time. This module exchanges these reports, has the time re-evaluated against them and the
+wall clock, and saves it for the next start.
+
+Until it has enough reports, a starting node can only guess the time, from the time that it has
+saved and its wall clock. As in NTP, a step is a jump of a clock.
 
 Spec: protocol/spec/broadcast.md, B11.
 """
@@ -40,6 +42,7 @@ from meshlb.wire.topics import PayloadCodec, Topic
 
 TIME: Final = Topic("time", TimeReport, in_lockdown=True)
 CLOCK: Final = Topic("clock", ClockReport, in_lockdown=True)
+"""The topic of the clock reports that releases up to 0.3.1 understand."""
 
 CLOCK_FILE: Final = "clock"
 """The file next to the values in which releases 0.3.2 and 0.4.0 keep the time.
@@ -54,10 +57,12 @@ REVIEW_EVERY_S: Final = 0.5
 """How often the wall clock is read, to notice a step."""
 
 STEP_MS_MIN: Final = 100
-"""A smaller step of the wall clock waits for the next announcement."""
+"""The smallest step of a wall clock that is handled at once; a smaller one waits for the next
+periodic broadcast.
+"""
 
 STABLE_AFTER_S: Final = CORRECT_AFTER_S + 2 * ANNOUNCE_EVERY_S
-"""For this long after a change, every clock reading and report triggers a review."""
+"""For how long after a change each clock reading and report re-evaluates the time."""
 
 SAVE_EVERY_S: Final = 30.0
 IDLE_SAVE_EVERY_S: Final = 120.0
@@ -65,12 +70,13 @@ IDLE_SAVE_EVERY_S: Final = 120.0
 tell the time since the last save from downtime."""
 
 FILE_EVERY_S: Final = 600.0
-"""How often `CLOCK_FILE` is written, in addition to each change and the end."""
+"""How often `CLOCK_FILE` is written, in addition to each change and the shutdown."""
 
 AGREED_S_MAX: Final = 1.0
-"""How long a starting node waits for the reports of others before it serves by its guess."""
+"""How long a starting node waits for the others' reports before it serves with a guessed time."""
 
 POLL_S: Final = 0.01
+"""How often a starting node checks whether the clock has been set."""
 
 _SAVED: Final = PayloadCodec(SavedClock)
 
@@ -81,7 +87,8 @@ class SharedClock:
     """The clock that this node shares with the other members.
 
     Attributes:
-        on_change: called with each new `frame`, and whenever the time is to be stored.
+        on_change: called whenever `frame` changes or the time is to be stored. It gets the frame,
+            the time to store, and the clock's steps since the last call.
     """
 
     def __init__(
@@ -96,10 +103,16 @@ class SharedClock:
         has_values: Callable[[], bool] = lambda: False,
         changes: Callable[[], int] = lambda: 0,
     ) -> None:
-        """Continue from `stored`; `wall_ms` reads the wall clock, in milliseconds since 1970.
+        """Continue from the time in `stored`.
 
-        The reading must not be rounded down, or the date would lag behind that of local clients.
-        `changes` returns a number that grows when values change.
+        Args:
+            wall_ms: reads the wall clock, in milliseconds since 1970. The reading must not be
+                rounded down, or the cluster's time would lag behind that of local clients.
+            peers: returns the voters, and which peers are of this node's cluster.
+            file: the path of `CLOCK_FILE`.
+            is_durable: whether writes of that file may be flushed to disk.
+            has_values: returns whether the key-value store has any values.
+            changes: returns a number that grows when values change.
         """
         self._mesh = mesh
         self._wall_ms = wall_ms
@@ -107,6 +120,7 @@ class SharedClock:
         self._file = file
         self._is_durable = is_durable
         self._is_failing = False
+        """Whether the last write of `CLOCK_FILE` has failed."""
         self._has_values = has_values
         self._had_values = has_values()
         self._changes = changes
@@ -114,8 +128,13 @@ class SharedClock:
         self._clock = ClusterClock(mesh.name, stored, self._now(), wall_ms())
         self._clock.is_former = peers().has_former_clock
         self._changed = trio.Event()
+        """Set when the clock has changed since `CLOCK_FILE` was last written."""
         self._announce_at = self._stable_at = 0.0
+        """When the clock is next broadcast, and from when it counts as stable again."""
         self._last_facts: dict[NodeName, tuple[object, float]] = {}
+        """For each member, its state at its last change, and how many milliseconds its wall clock
+        was then ahead of this node's monotonic clock.
+        """
         self.on_change: Callable[[TimeFrame, StoredTime, list[ClockStep]], None] = lambda *_: None
         mesh.broadcasts.handle(TIME, self._receive)
         mesh.broadcasts.handle(CLOCK, self._receive_legacy)
@@ -123,29 +142,30 @@ class SharedClock:
 
     @property
     def frame(self) -> TimeFrame:
-        """The offset between stored expiry times and real dates, and whether time is a guess."""
+        """The offset of stored expiry times from calendar time, and how certain the clock is."""
         return self._clock.frame
 
     def now_ms(self) -> int:
-        """Return the cluster's date in milliseconds since 1970."""
+        """Return the cluster's calendar time in milliseconds since 1970."""
         return self._clock.date_ms(self._now())
 
     async def agree(self) -> None:
-        """Wait for a limited time until the clock is set, if there are others to set it with."""
+        """Wait for a limited time until the clock is set, if there are other members to set it."""
         self._review()
-        began = self._now()
+        began_at = self._now()
         while self.frame.is_guess and self._mesh.others():
-            if not (
-                self._peers().voters or self.frame.is_disputed
-            ) and self._clock.has_reports_from(self._mesh.others()):
-                return  # The cluster is new, and all guesses agree.
-            if self._now() >= began + AGREED_S_MAX + DISPUTE_S * self.frame.is_disputed:
+            is_new_and_undisputed = not (self._peers().voters or self.frame.is_disputed)
+            if is_new_and_undisputed and self._clock.has_reports_from(self._mesh.others()):
+                return  # The cluster has no voters to set the clock yet, and all guesses agree.
+            # If another member's clock contradicts the guess, wait longer for further voters.
+            dispute_s = DISPUTE_S if self.frame.is_disputed else 0.0
+            if self._now() >= began_at + AGREED_S_MAX + dispute_s:
                 return
             await trio.sleep(POLL_S)
             self._review()
 
     async def run(self) -> None:
-        """Review, broadcast and save the clock until cancelled."""
+        """Re-evaluate, broadcast and save the clock until cancelled; then save it once more."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(keep_running, "the cluster's clock", self._save_periodically)
@@ -157,16 +177,21 @@ class SharedClock:
 
     @fatal("the commits of the stores")
     def store(self) -> None:
-        """Pass the present time to `on_change`."""
+        """Pass the present time to `on_change`, to be stored with the values."""
         self.on_change(self.frame, self._clock.to_save(self._now()), self._clock.take_steps())
 
     def _tick(self) -> float:
-        """Announce the clock if it is time; review it then, and for a while after any change."""
+        """Broadcast the clock when that is due; return the seconds until the next call.
+
+        The time is re-evaluated at each broadcast, and at each call for a while after any change.
+        """
         now = self._now()
         had_values = self._had_values
         self._had_values = self._has_values()
-        if self._had_values and not had_values:  # An empty store's time is not kept up to date.
+        # The store has got its first value. While it was empty, its time was not kept up to date.
+        if self._had_values and not had_values:
             self.store()
+
         is_stable = self._track_stability(self._mesh.name, self._had_values, self._wall_ms(), now)
         if now >= self._announce_at:
             self._announce_at = next_tick(now, ANNOUNCE_EVERY_S)
@@ -176,12 +201,21 @@ class SharedClock:
             self._review()
         return REVIEW_EVERY_S
 
-    def _track_stability(self, member: NodeName, facts: object, wall_ms: float, now: float) -> bool:
-        """Note `facts` and the wall clock of `member`; return whether nothing changed lately."""
+    def _track_stability(self, member: NodeName, state: object, wall_ms: float, now: float) -> bool:
+        """Record the state of `member`; return whether nothing has changed for `STABLE_AFTER_S`.
+
+        `state` is any value that differs from the last one if the time has to be re-evaluated. A
+        step of the member's wall clock, `wall_ms`, counts as a change too.
+        """
         ahead_ms = wall_ms - now * 1000
-        known, known_ahead_ms = self._last_facts.get(member, (None, 0.0))
-        if facts != known or abs(ahead_ms - known_ahead_ms) > STEP_MS_MIN or self.frame.is_guess:
-            self._last_facts[member], self._stable_at = (facts, ahead_ms), now + STABLE_AFTER_S
+        last_state, last_ahead_ms = self._last_facts.get(member, (None, 0.0))
+        if (
+            state != last_state
+            or abs(ahead_ms - last_ahead_ms) > STEP_MS_MIN
+            or self.frame.is_guess
+        ):
+            self._last_facts[member] = state, ahead_ms
+            self._stable_at = now + STABLE_AFTER_S
         return now >= self._stable_at
 
     def _forget(self, member: NodeName) -> None:
@@ -189,38 +223,47 @@ class SharedClock:
         self._last_facts.clear()
 
     def _announce(self, to: NodeName | None = None) -> None:
+        """Send this node's clock to the member `to`, or to all, in both forms of report."""
         now = self._now()
         self._mesh.best_effort.post(TIME, self._clock.report(now, self._wall_ms()), to=to)
         self._mesh.best_effort.post(CLOCK, self._clock.legacy_report(now), to=to)
 
     def _receive(self, member: NodeName, report: TimeReport) -> None:
         self._clock.hear(member, report, now := self._now())
-        facts = report.name, report.known.generation, report.known.offset_ms
-        if self._track_stability(member, facts, report.wall_ms, now):
-            return
+        state = report.name, report.known.generation, report.known.offset_ms  # `name` is an id.
+        if self._track_stability(member, state, report.wall_ms, now):
+            return  # Nothing has changed lately, so the periodic check is enough.
+        # Once the clock is set, re-evaluate at once only for a voter, or for a member whose clock
+        # no majority has ever set (generation 0).
         if self.frame.is_guess or not report.known.generation or member in self._peers().voters:
             self._review()
 
     def _receive_legacy(self, member: NodeName, report: ClockReport) -> None:
         self._clock.receive_legacy(member, report, self._now())
+        # Such a report is urgent only while this node has no clock of its present cluster.
         if self.frame.is_guess or self._clock.is_former:
             self._review()
 
     def clusters_changed(self) -> None:
-        """Review the clock, because this member or a peer has another list of voters."""
+        """Re-evaluate the time, because this member or a peer has another list of voters."""
         self._last_facts.clear()
         self._review()
 
     def _review(self) -> None:
+        """Re-evaluate the time from the reports; if it changes, store and broadcast it."""
         clock = self._clock
-        before = clock.frame
-        rank = clock.rank
+        previous_frame = clock.frame
+        previous_rank = clock.rank
         if self._has_values():
             clock.outrank_standalone_peers()
-        if not clock.review(self._now(), self._wall_ms(), self._peers()) and clock.rank == rank:
+        has_changed = clock.review(self._now(), self._wall_ms(), self._peers())
+        # `outrank_standalone_peers` may have changed the rank, which `review` does not report.
+        if not has_changed and clock.rank == previous_rank:
             return
-        step_ms = clock.frame.stepped_ms - before.stepped_ms
-        step_ms -= clock.frame.offset_ms - before.offset_ms
+
+        # Calendar time is the clock minus the offset, so this is the jump that clients see.
+        step_ms = clock.frame.stepped_ms - previous_frame.stepped_ms
+        step_ms -= clock.frame.offset_ms - previous_frame.offset_ms
         if abs(step_ms) > DRIFT_MS:
             _log.warning("time of key-value data corrected", by_s=round(step_ms / 1000))
         self._last_facts.clear()
@@ -229,26 +272,33 @@ class SharedClock:
         self._changed.set()
 
     async def _save_periodically(self) -> None:
-        write_at = store_at = self._now()
-        changes = self._changes()
+        """Store the time with the values, and write `CLOCK_FILE`, each when it is due."""
+        write_file_at = store_at = self._now()
+        change_count = self._changes()
         while True:
             with trio.move_on_after(SAVE_EVERY_S):
                 await self._changed.wait()
-            if self._has_values() and (changes != self._changes() or self._now() >= store_at):
-                changes = self._changes()
+
+            if self._has_values() and (change_count != self._changes() or self._now() >= store_at):
+                change_count = self._changes()
                 store_at = self._now() + IDLE_SAVE_EVERY_S
                 self.store()
-            if not (self._changed.is_set() or self._is_failing) and self._now() < write_at:
-                continue
-            self._changed, write_at = trio.Event(), self._now() + FILE_EVERY_S
-            known = self._clock.to_save(self._now()).known
-            await in_own_thread(self._save, known)
 
-    def _save(self, known: SavedClock) -> None:
+            # A write that has failed is tried again each time.
+            if not (self._changed.is_set() or self._is_failing) and self._now() < write_file_at:
+                continue
+            self._changed = trio.Event()
+            write_file_at = self._now() + FILE_EVERY_S
+            saved_clock = self._clock.to_save(self._now()).known
+            await in_own_thread(self._save, saved_clock)
+
+    def _save(self, saved_clock: SavedClock) -> None:
         """Write `CLOCK_FILE`; flush it only if the time has an offset from the wall clocks."""
-        is_needed = known.offset_ms != 0
+        has_offset = saved_clock.offset_ms != 0
         try:
-            write_private(self._file, _SAVED.pack(known), is_durable=self._is_durable and is_needed)
+            write_private(
+                self._file, _SAVED.pack(saved_clock), is_durable=self._is_durable and has_offset
+            )
         except StoreError as error:
             if not self._is_failing:
                 _log.warning("cannot save the cluster's time", reason=str(error))
@@ -259,11 +309,12 @@ class SharedClock:
 
 def migrated_time(file: Path, written_ms: int) -> StoredTime:
     """Return the time of a store from a release up to 0.4.0, which last wrote at `written_ms`."""
-    known = _load(file)
-    return StoredTime(known, known.last_ms or written_ms)
+    saved_clock = _load(file)
+    return StoredTime(saved_clock, saved_clock.last_ms or written_ms)
 
 
 def _load(file: Path) -> SavedClock:
+    """Read `CLOCK_FILE`; return an empty clock if the file is missing or unreadable."""
     try:
         packed = read_private(file)
         return SavedClock() if packed is None else _SAVED.unpack(packed)
@@ -271,7 +322,7 @@ def _load(file: Path) -> SavedClock:
         _log.warning(
             "cannot read the saved time: starting without it", path=str(file), reason=str(error)
         )
-        if not isinstance(error, StoreError):
+        if not isinstance(error, StoreError):  # The file could be read, but is damaged.
             with suppress(StoreError):
                 set_file_aside(file, str(error))
         return SavedClock()
