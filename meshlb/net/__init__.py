@@ -1,12 +1,14 @@
-"""All that this process asks of the operating system and OpenSSL: sockets, TLS, descriptors, names.
+"""The layer over the operating system and OpenSSL: sockets, TLS, file descriptors and DNS.
 
-- `reactor` calls the handlers of ready sockets, `deadlines` keeps their time-outs, `stream` is one
-  socket in the reactor, `direct_poll` saves it passes of trio's loop, and `pipe` moves bulk data
-  from socket to socket. `alarms` are the timers of periodic work.
-- `sockets`, `tls`, `dns` and `addresses` each have one subject.
+- `reactor` is the epoll loop that calls the handlers of ready sockets, and `deadlines` is its timer
+  wheel for time-outs. `stream` wraps one socket in the reactor. `direct_poll` lets the reactor
+  bypass trio's loop, and `pipe` splices bulk data from socket to socket. `alarms` are the timers
+  of periodic work.
+- The packages `sockets`, `tls`, `dns` and `addresses` each cover one subject.
 - `fd_passing` sends descriptors to another process, and `descriptors` limits how many are open.
-- `memory_order` orders accesses to shared memory, and `start_progress` watches a start.
-- `acme_client`, `websocket_client` and `callbacks` serve trio tasks.
+- `memory_order` has memory barriers for shared memory, and `start_progress` detects a start-up
+  that hangs.
+- `acme_client`, `websocket_client` and `callbacks` are for use by trio tasks.
 
-Nothing here knows what a pin, a pool or a member is.
+Nothing here knows about sessions, backend pools or cluster members.
 """

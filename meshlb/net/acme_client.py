@@ -1,10 +1,11 @@
-"""Talks to a certificate authority by ACME (RFC 8555), one step per call.
+"""An ACME client (RFC 8555), which obtains certificates from a certificate authority.
 
-Certbot's library signs the requests and keeps the nonces. Every call blocks, so it belongs in a
-thread. `acme_schedule` decides when to order; `node.acme.orders` makes the calls and serves the
-authority's challenges.
+Each call performs one step of the protocol, and blocks, so it belongs in a thread. Certbot's
+library signs the requests and keeps the nonces. `acme_schedule` decides when to order;
+`node.acme.orders` makes the calls and serves the authority's challenges.
 
-Loads some forty modules: import it only where it is first needed.
+This module loads some forty others, so import it only where it is first needed. Running nodes of
+0.3.0 and 0.3.1 may import it from a newer installation, so the names that they use have to stay.
 """
 
 import contextlib
@@ -42,8 +43,9 @@ TIMEOUT_S: Final = 30
 """How long the authority may take to send anything."""
 
 NONCES_MAX: Final = 3
-"""How often a request is sent while the authority rejects its nonce (RFC 8555 6.5); the library
-sends it twice each time."""
+"""How many attempts are made while the authority rejects a request's nonce (RFC 8555 6.5). The
+library sends the request twice in each attempt.
+"""
 
 NONCE_PAUSE_S: Final = 1.0
 """The pause between two such attempts."""
@@ -52,7 +54,9 @@ CHAIN_BYTES_MAX: Final = 256 * 1024
 """The largest certificate with its chain that is accepted. Usual ones have 4 KiB."""
 
 REASON_CHARACTERS_MAX: Final = 350
-"""The length at which an authority's reason is cut, so that the advice after it is still read."""
+"""The length at which an authority's error message is truncated, so that the advice after it is
+still read.
+"""
 
 SHORT_LIVED: Final = "shortlived"
 """The profile of certificates that live for some days: the only one for which Let's Encrypt accepts
@@ -63,9 +67,10 @@ T = TypeVar("T")
 _log = structlog.get_logger("meshlb.certificates")
 
 _AT_FAULT_ITSELF: Final = ("serverInternal", "badNonce")
+"""The ACME error types for which the authority itself is at fault."""
 
 _PASSING: Final = (*_AT_FAULT_ITSELF, "rateLimited", "orderNotReady")
-"""The kinds of problems after which an order may still succeed."""
+"""The ACME error types after which an order may still succeed."""
 
 _REMEDIES: Final = {
     "caa": "allow the authority in the CAA records of the domain",
@@ -76,7 +81,9 @@ _REMEDIES: Final = {
     "unauthorized": "point the name only at these nodes in DNS",
     "unsupportedIdentifier": "",
 }
-"""What an operator can do about a problem with a name, by its kind, other than remove the name."""
+"""Advice for the operator about a rejected name, by ACME error type. It is empty if there is no
+advice other than to remove the name.
+"""
 
 _DNS_REMEDIES: Final = _REMEDIES | dict.fromkeys(
     ("connection", "dns", "incorrectResponse", "unauthorized"),
@@ -88,13 +95,14 @@ _ABOUT_NAMES: Final = {
     *_REMEDIES,
     *("compound", "dnssec", "malformed", "rateLimited", "serverInternal", "tls"),
 }
-"""The kinds of problems that may concern a single name of an order (RFC 8555 6.7)."""
+"""The ACME error types that may concern a single name of an order (RFC 8555 6.7)."""
 
 
 class Account(NamedTuple):
     """The ACME account that orders certificates, and the directory of its authority."""
 
     directory: str
+    """The URL of the authority's ACME directory."""
     key: bytes
     """An elliptic-curve key, PEM."""
     contact: str | None = None
@@ -103,7 +111,9 @@ class Account(NamedTuple):
     """The CA certificates that the directory's own certificate is checked against, PEM; None: the
     system's."""
     binding: tuple[str, str] | None = None
-    """An existing account at the authority to bind this one to: its key identifier and HMAC key."""
+    """The key identifier and the HMAC key for external account binding, if the authority has issued
+    them.
+    """
 
 
 class Order(NamedTuple):
@@ -114,10 +124,15 @@ class Order(NamedTuple):
     """`pending`, `ready`, `processing`, `valid` or `invalid` (RFC 8555 7.1.6)."""
     names: Sequence[str]
     authorizations: Sequence[str]
+    """The URLs of the authorizations for the names."""
     finalize: str
+    """The URL to which the certificate signing request is sent."""
     certificate: str
+    """The URL of the certificate; empty until it has been issued."""
     problem: Mapping[str, Any]
-    """Why it has failed; empty where the authority gives the reason elsewhere."""
+    """The problem document that says why the order has failed. It is empty if the order has not
+    failed, or if the reason is in its authorizations.
+    """
 
 
 class DomainChallenge(NamedTuple):
@@ -125,38 +140,38 @@ class DomainChallenge(NamedTuple):
 
     name: str
     url: str
-    """Where to tell the authority that the proof is in place."""
+    """The URL at which to tell the authority that it can validate the challenge."""
     digest: bytes
     """SHA-256 of the key authorization."""
 
 
 class RenewalWindow(NamedTuple):
-    """When the authority suggests renewing a certificate (RFC 9773); None: it suggests no time."""
+    """The authority's suggestion for when to renew a certificate (RFC 9773)."""
 
     at: float | None = None
-    """A random moment in the suggested window, as Unix time."""
+    """A random moment in the suggested window, as Unix time; None if there is no suggestion."""
     ask_after_s: float | None = None
+    """How long to wait before polling for a new suggestion (`Retry-After`); None if not given."""
     see: str = ""
     """The URL of a page that explains the suggestion."""
 
 
 class _Json(dict[str, Any]):
-    """A message for which the library has no class."""
+    """A JSON request body for which Certbot's library has no class."""
 
-    def json_dumps(self, **how: Any) -> str:
+    def json_dumps(self, **options: Any) -> str:
         """Serialize the message; the library calls this."""
-        return json.dumps(self, **how)
+        return json.dumps(self, **options)
 
 
 class AuthorityClient:
-    """One account at one authority.
+    """The ACME client for one account at one certificate authority.
 
     Every call raises an `AuthorityError` if the authority refuses, or cannot be reached.
 
     Attributes:
         thumbprint: the thumbprint of the account's key, which HTTP challenges are answered with.
-        retry_after_s: how long the authority has asked to be left alone, in its last response;
-            None: it has not asked.
+        retry_after_s: the `Retry-After` of the authority's last response; None if it had none.
     """
 
     def __init__(self, account: Account) -> None:
@@ -179,6 +194,7 @@ class AuthorityClient:
             raise AuthorityError(str(error), was_reached=False) from error
         self.retry_after_s: float | None = None
         self._last_body: Mapping[str, Any] = {}
+        """The JSON object in the authority's last response; empty if there was none."""
         self._network.session.hooks["response"].append(self._note_answer)
         with self._judging():
             self._directory = ClientV2.get_directory(account.directory, self._network)
@@ -192,47 +208,52 @@ class AuthorityClient:
                 self._register()
 
     def _register(self) -> None:
+        """Register the account. If its key is already registered, use the existing account."""
         account = self._account
         meta = getattr(self._directory, "meta", None)
-        terms = None if meta is None else meta.terms_of_service
-        if terms and not account.accepts_terms:
-            raise AuthorityError(f"set `accept_terms = true` if you agree to the terms in {terms}")
+        terms_url = None if meta is None else meta.terms_of_service
+        if terms_url and not account.accepts_terms:
+            raise AuthorityError(
+                f"set `accept_terms = true` if you agree to the terms in {terms_url}"
+            )
         if meta is not None and meta.external_account_required and account.binding is None:
             raise AuthorityError(
                 "the authority requires an existing account (external account binding): set"
                 " `account_id` and `account_key_file`"
             )
+
         binding = None
         if account.binding is not None:
-            public = self._key.public_key()
+            public_key = self._key.public_key()
             try:
                 binding = messages.ExternalAccountBinding.from_data(
-                    public, *account.binding, self._directory
+                    public_key, *account.binding, self._directory
                 )
             except ValueError as error:
                 raise AuthorityError(
                     "`account_key_file` does not contain a base64url key"
                 ) from error
+
         contact = () if account.contact is None else (f"mailto:{account.contact}",)
         registration = messages.NewRegistration(
             contact=contact,
             external_account_binding=binding,
-            terms_of_service_agreed=bool(terms) or None,
+            terms_of_service_agreed=bool(terms_url) or None,
         )
         try:
             self._again(lambda: self._client.new_account(registration))
-        except errors.ConflictError as known:  # The account exists already.
-            before = self._last_body.get("contact") or ()
+        except errors.ConflictError as conflict:  # The account exists already.
+            registered_contact = self._last_body.get("contact") or ()
             self._network.account = messages.RegistrationResource(
-                uri=known.location, body=messages.Registration()
+                uri=conflict.location, body=messages.Registration()
             )
-            if tuple(before) != contact:
-                self._change_contact(known.location, contact)
+            if tuple(registered_contact) != contact:
+                self._change_contact(conflict.location, contact)
 
-    def _change_contact(self, account: str, contact: Sequence[str]) -> None:
+    def _change_contact(self, account_url: str, contact: Sequence[str]) -> None:
         """Update the contact at the authority (RFC 8555 7.3.2); orders work without it."""
         try:
-            self._ask(account, _Json(contact=contact))
+            self._ask(account_url, _Json(contact=contact))
         except messages.Error as problem:
             _log.warning(
                 "the certificate authority rejected the new contact address; orders work without"
@@ -249,27 +270,32 @@ class AuthorityClient:
             names: DNS names or IP addresses.
             predecessor: the certificate to replace, PEM; empty if there is none.
         """
-        kinds = ("dns" if as_ip(name) is None else "ip" for name in names)
+        identifier_types = ("dns" if as_ip(name) is None else "ip" for name in names)
         identifiers = [
-            {"type": kind, "value": name} for kind, name in zip(kinds, names, strict=True)
+            {"type": kind, "value": name}
+            for kind, name in zip(identifier_types, names, strict=True)
         ]
-        wanted = _Json(identifiers=identifiers)
+        new_order = _Json(identifiers=identifiers)
         profiles = getattr(getattr(self._directory, "meta", None), "profiles", None) or ()
-        if SHORT_LIVED in profiles and any(each["type"] == "ip" for each in identifiers):
-            wanted["profile"] = SHORT_LIVED
-        replaced = certificate_id(predecessor) if predecessor and self._renewals else ""
+        if SHORT_LIVED in profiles and any(
+            identifier["type"] == "ip" for identifier in identifiers
+        ):
+            new_order["profile"] = SHORT_LIVED
+        # Name the certificate that this order replaces, if the authority supports RFC 9773.
+        replaced_id = certificate_id(predecessor) if predecessor and self._renewals else ""
         with self._judging(names):
-            response = self._replacing(wanted, replaced) if replaced else None
-            response = response or self._ask(self._orders, wanted)
+            response = self._replacing(new_order, replaced_id) if replaced_id else None
+            response = response or self._ask(self._orders, new_order)
             return _order(response.headers["Location"], response.json())
 
-    def _replacing(self, wanted: _Json, replaced: str) -> requests.Response | None:
-        """Order the replacement of a certificate; return None if the authority rejects `replaced`.
+    def _replacing(self, new_order: _Json, replaced_id: str) -> requests.Response | None:
+        """Order a replacement for a certificate; return None if the authority rejects that.
 
-        That certificate may have been replaced already, belong to another account, or be unknown.
+        The old certificate may have been replaced already, belong to another account, or be
+        unknown. The caller then places an ordinary order.
         """
         try:
-            return self._ask(self._orders, _Json(wanted, replaces=replaced))
+            return self._ask(self._orders, _Json(new_order, replaces=replaced_id))
         except messages.Error as problem:
             if _kind(problem) in ("rateLimited", "badNonce"):
                 raise
@@ -278,20 +304,26 @@ class AuthorityClient:
         return None
 
     def look(self, url: str) -> Order:
-        """Return the current state of an order."""
+        """Fetch the current state of the order at `url`."""
         with self._judging(is_order=True):
             return _order(url, self._ask(url).json())
 
     def questions(self, order: Order, kind: str) -> list[DomainChallenge]:
-        """Return the challenges of this `kind` that are still to be answered."""
-        found = []
+        """Return the challenges of an order that still have to be answered.
+
+        Args:
+            kind: the challenge type, such as `http-01` or `dns-01`.
+        """
+        pending = []
         with self._judging():
             for url in order.authorizations:
                 authorization = self._ask(url).json()
                 if authorization["status"] != "pending":
                     continue
                 name = _ordered_name(authorization)
-                offered = {each["type"]: each for each in authorization["challenges"]}
+                offered = {
+                    challenge["type"]: challenge for challenge in authorization["challenges"]
+                }
                 if kind not in offered:
                     raise AuthorityError(
                         f"{name}: the authority offers the challenges {', '.join(offered)}, but"
@@ -301,51 +333,57 @@ class AuthorityClient:
                     )
                 if offered[kind]["status"] != "pending":
                     continue  # It has been answered, and the authority is about to check.
-                proof = f"{offered[kind]['token']}.{self.thumbprint}".encode()
-                digest = hashlib.sha256(proof).digest()
-                found.append(DomainChallenge(name, offered[kind]["url"], digest))
-        return found
+                key_authorization = f"{offered[kind]['token']}.{self.thumbprint}".encode()
+                digest = hashlib.sha256(key_authorization).digest()
+                pending.append(DomainChallenge(name, offered[kind]["url"], digest))
+        return pending
 
     def refusal(self, order: Order) -> tuple[AuthorityError, Sequence[str]]:
-        """Return why an order has failed, and the names that the authority has not judged yet."""
-        faults = dict[str, str]()
-        undecided = []
+        """Return why an order has failed, and the names whose authorization is still pending."""
+        error_by_name = dict[str, str]()
+        pending_names = []
         remedies = _REMEDIES
-        kinds = {str(order.problem.get("type", ""))}
+        error_types = {str(order.problem.get("type", ""))}
         with self._judging():
             for url in order.authorizations:
                 authorization = self._ask(url).json()
                 name = _ordered_name(authorization)
                 status = authorization["status"]
-                offered = authorization.get("challenges", ())
-                problems = [each.get("error") for each in offered]
-                if any(each.get("error") and each.get("type") == "dns-01" for each in offered):
+                offered_challenges = authorization.get("challenges", ())
+                problems = [challenge.get("error") for challenge in offered_challenges]
+                if any(
+                    challenge.get("error") and challenge.get("type") == "dns-01"
+                    for challenge in offered_challenges
+                ):
                     remedies = _DNS_REMEDIES
                 if status == "pending":
-                    undecided.append(name)
+                    pending_names.append(name)
                 elif status != "valid":
-                    kinds |= {str(each.get("type", "")) for each in problems if each}
-                    reasons = [told(each) for each in problems if each]
-                    faults[name] = f"{name}: {'; '.join(reasons) or status}"
-        reason = "; ".join(faults.values()) or "the authority gives no reason"
-        if order.problem and not faults:
+                    error_types |= {str(problem.get("type", "")) for problem in problems if problem}
+                    reasons = [told(problem) for problem in problems if problem]
+                    error_by_name[name] = f"{name}: {'; '.join(reasons) or status}"
+
+        # The errors of single names are preferred to the error of the whole order.
+        reason = "; ".join(error_by_name.values()) or "the authority gives no reason"
+        if order.problem and not error_by_name:
             reason = told(order.problem)
-        blamed = faults or blamed_by(order.problem, order.names)
-        told_all = _with_remedy(reason, kinds, remedies)
-        return AuthorityError(told_all, ends_order=True, blamed=[*blamed]), undecided
+        blamed = error_by_name or blamed_by(order.problem, order.names)
+        message = _with_remedy(reason, error_types, remedies)
+        return AuthorityError(message, ends_order=True, blamed=[*blamed]), pending_names
 
     def answer(self, question: DomainChallenge) -> None:
-        """Tell the authority that the proof is in place, so that it checks."""
+        """Tell the authority that a challenge is ready to be validated."""
         with self._judging():
+            # The body is an empty JSON object for every challenge type (RFC 8555 7.5.1).
             self._ask(question.url, challenges.HTTP01Response(key_authorization=""))
 
     def finalize(self, order: Order, key: bytes) -> None:
-        """Request the certificate for the private `key`."""
-        private = load_pem_private_key(key, password=None)
-        assert isinstance(private, ec.EllipticCurvePrivateKey)
+        """Send the certificate signing request for the private `key`, which is in PEM."""
+        private_key = load_pem_private_key(key, password=None)
+        assert isinstance(private_key, ec.EllipticCurvePrivateKey)
         builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
         builder = builder.add_extension(alternative_names(order.names), critical=False)
-        request = builder.sign(private, hashes.SHA256())
+        request = builder.sign(private_key, hashes.SHA256())
         with self._judging(order.names):
             self._ask(order.finalize, messages.CertificateRequest(csr=request))
 
@@ -359,35 +397,35 @@ class AuthorityClient:
 
     def renewal(self, chain: bytes) -> RenewalWindow:
         """Return when to renew a certificate, and when to ask again, as the authority suggests."""
-        ident = certificate_id(chain)
-        if not self._renewals or not ident:
+        cert_id = certificate_id(chain)
+        if not self._renewals or not cert_id:
             return RenewalWindow()
         with self._judging():
-            document = self._network.get(f"{self._renewals}/{ident}").json()
+            document = self._network.get(f"{self._renewals}/{cert_id}").json()
             window = messages.RenewalInfo.from_json(document).suggested_window
             begin, end = window.start.timestamp(), window.end.timestamp()
             if end <= begin:
                 raise ValueError("the renewal window ends before it begins")
-        see = str(document.get("explanationURL") or "")
-        return RenewalWindow(random.uniform(begin, end), self.retry_after_s, see)
+        explanation_url = str(document.get("explanationURL") or "")
+        return RenewalWindow(random.uniform(begin, end), self.retry_after_s, explanation_url)
 
     @property
     def _renewals(self) -> str:
         """The URL for renewal suggestions; empty if the authority makes none."""
-        place = getattr(self._directory, "renewalInfo", None)
-        return str(place or "").rstrip("/")
+        url = getattr(self._directory, "renewalInfo", None)
+        return str(url or "").rstrip("/")
 
     def close(self) -> None:
-        """Close its connections."""
+        """Close the connections to the authority."""
         self._network.session.close()
 
     # Errors ------------------------------------------------------------------------------
 
     def _ask(self, url: str, message: Any = None) -> requests.Response:
-        """Send a signed request; without a message it only reads (RFC 8555 6.3)."""
+        """Send a signed request; without a `message` it is a POST-as-GET (RFC 8555 6.3)."""
         self.sign_in()
-        nonces = self._directory["newNonce"]
-        return self._again(lambda: self._network.post(url, message, new_nonce_url=nonces))
+        nonce_url = self._directory["newNonce"]
+        return self._again(lambda: self._network.post(url, message, new_nonce_url=nonce_url))
 
     def _again(self, send: Callable[[], T]) -> T:
         """Send a request, and retry while the authority rejects its nonce."""
@@ -401,7 +439,7 @@ class AuthorityClient:
         return send()
 
     def _note_answer(self, response: requests.Response, **_: object) -> None:
-        """Remember the parts of a response that the library drops."""
+        """Remember the `Retry-After` and the body of each response, which the library drops."""
         self.retry_after_s = seconds_of(response.headers.get("Retry-After"), time.time())
         document = None
         with contextlib.suppress(ValueError):
@@ -413,21 +451,22 @@ class AuthorityClient:
         """Convert errors into an `AuthorityError` that says whether the order can continue.
 
         Args:
-            names: the names of the order that may be refused.
-            is_order: the request is for an order that the authority may have forgotten.
+            names: the names in the request, some of which the authority may reject.
+            is_order: the request fetches an existing order. An error then ends that order, unless
+                it is transient: the authority may have forgotten the order.
         """
         try:
             yield
         except messages.Error as problem:
-            kind = _kind(problem)
-            see = self._last_body.get("instance")
-            is_about_names = bool(names) and kind in _ABOUT_NAMES
+            error_type = _kind(problem)
+            details_url = self._last_body.get("instance")
+            is_about_names = bool(names) and error_type in _ABOUT_NAMES
             reason = told(self._last_body)
             raise AuthorityError(
-                (_with_remedy(reason, {kind}) if is_about_names else reason)
-                + (f"; see {see}" if see else ""),
-                was_reached=kind not in _AT_FAULT_ITSELF,
-                ends_order=(is_about_names or is_order) and kind not in _PASSING,
+                (_with_remedy(reason, {error_type}) if is_about_names else reason)
+                + (f"; see {details_url}" if details_url else ""),
+                was_reached=error_type not in _AT_FAULT_ITSELF,
+                ends_order=(is_about_names or is_order) and error_type not in _PASSING,
                 retry_after_s=self.retry_after_s or 0.0,
                 blamed=blamed_by(self._last_body, names) if is_about_names else None,
             ) from problem
@@ -450,6 +489,7 @@ def certificate_id(chain: bytes) -> str:
     except (ValueError, x509.ExtensionNotFound):
         return ""
     serial = certificate.serial_number
+    # The serial number is encoded as in DER: with a leading zero byte if its top bit is set.
     parts = issuer.key_identifier, serial.to_bytes(serial.bit_length() // 8 + 1, "big")
     return ".".join(urlsafe_b64encode(part or b"").decode().rstrip("=") for part in parts)
 
@@ -477,17 +517,21 @@ def told(problem: Mapping[str, Any]) -> str:
 def blamed_by(problem: Mapping[str, Any], names: Sequence[str]) -> Collection[str]:
     """Return those of `names` that a problem document is about; none if it does not say.
 
-    A problem document has fields for them (RFC 8555 6.7.1). Let's Encrypt omits them if there is
-    only one, and mentions that name, or a parent domain, in the text.
+    A problem document has `identifier` fields for the names (RFC 8555 6.7.1). Let's Encrypt omits
+    these fields if there is only one such name, and mentions that name, or a parent domain, in the
+    text.
     """
     identifiers = set()
     for part in (problem, *_subproblems(problem)):
         if isinstance(identifier := part.get("identifier"), Mapping):
             identifiers.add(str(identifier.get("value")).lower())
     if not identifiers:
+        # Take each word of the text as a possible name, except for the hosts in URLs.
         text = re.sub(r"https?://\S+", " ", str(problem.get("detail") or "").lower())
         identifiers = set(re.findall(r"(?:\*\.)?[\w.:-]*\w", text))
-    domains = tuple(f".{each}" for each in identifiers if "." in each)
+
+    domains = tuple(f".{domain}" for domain in identifiers if "." in domain)
+    # Exact matches are preferred to the subdomains of a mentioned domain.
     return [name for name in names if name in identifiers] or [
         name for name in names if name.endswith(domains)
     ]
@@ -498,15 +542,18 @@ def _subproblems(problem: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def _kind(problem: messages.Error) -> str:
+    """Return the ACME error type without its URN prefix, such as `badNonce`."""
     return str(problem.typ).removeprefix(messages.ERROR_PREFIX)
 
 
-def _with_remedy(reason: str, kinds: Collection[str], known: Mapping[str, str] = _REMEDIES) -> str:
+def _with_remedy(
+    reason: str, kinds: Collection[str], remedy_by_type: Mapping[str, str] = _REMEDIES
+) -> str:
     """Return `reason`, followed by what an operator can do about it."""
     kinds = {kind.removeprefix(messages.ERROR_PREFIX) for kind in kinds if kind}
     if kinds <= {"rateLimited", "serverInternal"}:
         return reason  # Only time helps, and the next attempt is automatic.
-    remedies = [*dict.fromkeys(filter(None, map(known.get, sorted(kinds))))]
+    remedies = [*dict.fromkeys(filter(None, map(remedy_by_type.get, sorted(kinds))))]
     remedies.append("remove the name from `names`")
     return f"{reason[:REASON_CHARACTERS_MAX]}; to fix it: {', or '.join(remedies)}"
 
@@ -521,7 +568,7 @@ def _order(url: str, document: Mapping[str, Any]) -> Order:
     return Order(
         url,
         document["status"],
-        sorted(each["value"].lower() for each in document["identifiers"]),
+        sorted(identifier["value"].lower() for identifier in document["identifiers"]),
         document["authorizations"],
         document["finalize"],
         document.get("certificate", ""),

@@ -1,8 +1,8 @@
 """Cheap timers for periodic work: they call a function without a pass of trio's loop.
 
-A task that sleeps and wakes costs some sixty function calls, an alarm three. The reactor fires
-("rings") the alarms if it polls for the whole process (`direct_poll`); otherwise each alarm's `run`
-task does. A process has some twenty alarms; the time-outs of connections are in `deadlines`.
+A task that sleeps and wakes costs some sixty function calls, an alarm three. The reactor (the epoll
+loop) fires the alarms if it polls for the whole process, see `direct_poll`. Otherwise each alarm's
+`run` task does. A process has some twenty alarms; the time-outs of connections are in `deadlines`.
 """
 
 import math
@@ -16,40 +16,45 @@ from meshlb.net.loop_lag import own_lag
 
 
 class Alarm:
-    """Calls a function once at the time that was last set, while `run` runs."""
+    """A one-shot timer that calls a function at the time given to `set`, while `run` is awaited."""
 
-    def __init__(self, call: Callable[[], None]) -> None:
-        self._call = call
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._call = callback
         self._alarms = current_alarms()
         self._sleep = trio.CancelScope()
         self._error: Exception | None = None
         self.at = math.inf
+        """When the alarm fires, on trio's clock; infinity if it is not set."""
         self.is_asleep = False
-        """Whether `run` waits; the reactor does not ring an alarm whose task was cancelled."""
+        """Whether the task in `run` is waiting. The reactor does not fire an alarm whose task was
+        cancelled.
+        """
 
     def set(self, at: float) -> None:
-        """Ring at `at` on trio's clock, in place of any earlier time; infinity for never.
+        """Fire at `at` on trio's clock, instead of any time set before; infinity for never.
 
-        A time in the past would count as lag.
+        A time in the past would be reported as lag of the event loop.
         """
-        before = self.at
+        previous_at = self.at
         self.at = at
         alarms = self._alarms
         if not alarms.are_polled:
             self._sleep.deadline = at
         elif self is alarms.first and at <= alarms.others_at:
-            alarms.next_at = at  # Each claim sets a time-out and withdraws it, without a search.
-        elif at <= alarms.next_at:
+            # This alarm stays the earliest. That needs no search, which matters because a time-out
+            # is set and withdrawn for each new session that the cluster agrees on.
+            alarms.next_at = at
+        elif at <= alarms.next_at:  # This alarm becomes the earliest.
             alarms.first = self
             alarms.others_at = alarms.next_at
             alarms.next_at = at
-        elif before == alarms.next_at:
+        elif previous_at == alarms.next_at:  # It was the earliest, but now another one may be.
             alarms.find_next()
         elif at < alarms.others_at:
             alarms.others_at = at
 
     def ring(self, now: float) -> None:
-        """Call the function; if it raises, so does `run`."""
+        """Call the alarm's function; if it raises, wake `run`, which raises that exception."""
         own_lag.note(now - self.at)
         self.at = math.inf
         try:
@@ -64,7 +69,7 @@ class Alarm:
         return trio.lowlevel.Abort.SUCCEEDED
 
     async def run(self) -> None:
-        """Ring whenever it is time, until cancelled."""
+        """Keep the alarm active until cancelled, and fire it if the reactor does not."""
         self._alarms.running.append(self)
         self.at = max(self.at, trio.current_time())
         try:
@@ -72,6 +77,8 @@ class Alarm:
                 with trio.CancelScope() as self._sleep:
                     self.set(self.at)
                     self.is_asleep = True
+                    # The reactor fires the alarm without waking this task; only a cancellation
+                    # does.
                     await trio.lowlevel.wait_task_rescheduled(self._wake)
                 if self.at <= (now := trio.current_time()):
                     self.ring(now)
@@ -86,9 +93,11 @@ class Alarms:
     """The alarms of one run of trio.
 
     Attributes:
-        are_polled: whether a reactor calls `ring_due`.
-        next_at: when it has to do so.
-        first, others_at: the alarm that is due then, if known; no other is due before `others_at`.
+        running: the alarms that have a task in `Alarm.run`.
+        are_polled: whether a reactor fires the alarms, by calling `ring_due`.
+        next_at: when the reactor has to do so next.
+        first: the alarm that is due at `next_at`; None if that is not known.
+        others_at: no alarm other than `first` is due before this time.
     """
 
     def __init__(self) -> None:
@@ -106,22 +115,23 @@ class Alarms:
             alarm.set(alarm.at)
 
     def ring_due(self, now: float) -> float:
-        """Ring the alarms that were due when the reactor's batch began; return the time taken."""
-        self.next_at, self.first = -math.inf, None  # It is found once, below.
-        rung_at = trio.current_time()
+        """Fire the alarms that were due at the time `now`; return how many seconds that took."""
+        # Keep `Alarm.set` from searching for the earliest alarm: that is done once, below.
+        self.next_at, self.first = -math.inf, None
+        fired_at = trio.current_time()
         for alarm in self.running:
             if alarm.at <= now and alarm.is_asleep:
-                alarm.ring(rung_at)
+                alarm.ring(fired_at)
         self.find_next()
-        return trio.current_time() - rung_at
+        return trio.current_time() - fired_at
 
     def find_next(self) -> None:
-        """Bring `next_at` up to date."""
-        at = math.inf
+        """Set `next_at` to the time of the earliest alarm; to infinity if no reactor fires them."""
+        earliest_at = math.inf
         for alarm in self.running if self.are_polled else ():
-            if alarm.at < at:
-                at = alarm.at
-        self.next_at = at
+            if alarm.at < earliest_at:
+                earliest_at = alarm.at
+        self.next_at = earliest_at
         self.first = None
 
 
@@ -140,22 +150,23 @@ def current_alarms() -> Alarms:
 async def repeat(step: Callable[[], float | None], first_s: float | None = None) -> None:
     """Call `step` repeatedly, at times that are aligned with other periodic work (see `ticks`).
 
-    The first call is immediate, or at the next tick of the period `first_s`. `step` returns the
-    period for its next call in seconds, or None to stop.
+    Args:
+        step: returns the period for its next call in seconds, or None to stop.
+        first_s: the period for the first call; None makes that call at once.
     """
     now = trio.lowlevel.current_clock().current_time
 
-    def ring() -> None:
+    def call_step() -> None:
         every_s = step()
         if every_s is None:
             scope.cancel()
         else:
             alarm.set(next_tick(now(), every_s))
 
-    alarm = Alarm(ring)
+    alarm = Alarm(call_step)
     with trio.CancelScope() as scope:
         if first_s is None:
-            ring()
+            call_step()
         else:
             alarm.set(next_tick(now(), first_s))
         await alarm.run()

@@ -9,40 +9,43 @@ import trio
 T = TypeVar("T")
 
 Ask: TypeAlias = Callable[[Callable[[T | Exception], None]], None]
+"""A function that starts an operation. It takes a callback, to which it passes the result or an
+exception.
+"""
 
 
-async def answers_of(asks: Sequence[Ask[T]]) -> list[T | Exception]:
-    """Call all `asks`, each with a callback, and return the results in the order of `asks`.
+async def answers_of(operations: Sequence[Ask[T]]) -> list[T | Exception]:
+    """Start all `operations`, and return their results or exceptions, in the same order.
 
-    Each has to call its callback once, and may do so before it returns.
+    Each operation has to call its callback once, and may do so before it returns.
     """
-    answers: list[Any] = [None] * len(asks)
-    missing = len(asks)
-    have_come = trio.Event()
+    results: list[Any] = [None] * len(operations)
+    pending_count = len(operations)
+    all_done = trio.Event()
 
-    def take(number: int, answer: T | Exception) -> None:
-        nonlocal missing
-        answers[number] = answer
-        missing -= 1
-        if not missing:
-            have_come.set()
+    def on_result(index: int, result: T | Exception) -> None:
+        nonlocal pending_count
+        results[index] = result
+        pending_count -= 1
+        if not pending_count:
+            all_done.set()
 
-    for number, ask in enumerate(asks):
-        ask(partial(take, number))
-    if asks:
-        await have_come.wait()
-    return answers
+    for index, operation in enumerate(operations):
+        operation(partial(on_result, index))
+    if operations:
+        await all_done.wait()
+    return results
 
 
-async def answer_of(ask: Ask[T]) -> T:
-    """Call `ask` with a callback, and return the result that the callback receives.
+async def answer_of(operation: Ask[T]) -> T:
+    """Start the operation `operation`, and return the result that it passes to its callback.
 
-    `ask` has to call it once, and may do so before it returns.
+    The operation has to call the callback once, and may do so before it returns.
 
     Raises:
         Exception: the callback received this instead of a result.
     """
-    (answer,) = await answers_of([ask])
-    if isinstance(answer, Exception):
-        raise answer
-    return answer
+    (result,) = await answers_of([operation])
+    if isinstance(result, Exception):
+        raise result
+    return result

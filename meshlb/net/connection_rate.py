@@ -1,6 +1,7 @@
-"""Tells clients apart by their address, and limits the rate at which each opens connections.
+"""Limits the rate at which each client address may open connections.
 
-`core.load.rate_limits` counts; `proxy.filters.rate_limit` limits requests. Must not know protocols.
+The counting is done by `core.load.rate_limits`; the rate of requests is limited by
+`proxy.filters.rate_limit`. This module must not depend on the client's protocol.
 """
 
 import socket
@@ -14,15 +15,19 @@ from meshlb.core.load.rate_limits import KEY_BYTES_MAX, Limit, LimitPlan, Limits
 from meshlb.core.protocols.http.forwarded import parse_address
 
 _MAPPED: Final = bytes(10) + b"\xff\xff"
-"""The prefix of IPv6 addresses that stand for an IPv4 address."""
+"""The prefix of IPv4-mapped IPv6 addresses."""
 
 
 def key_of_address(client: bytes) -> bytes:
-    """Return the key of a client's address, given as text. An IPv6 customer has a whole /64."""
+    """Return the rate-limit key for a client's IP address, which is given as text.
+
+    The key is the packed IPv4 address, or the /64 prefix of an IPv6 address, because one IPv6
+    customer has a whole /64.
+    """
     try:
         # This takes a tenth of the time of `ip_address`, so no cache is needed.
         packed = socket.inet_pton(AF_INET6 if b":" in client else AF_INET, client.decode())
-    except (OSError, ValueError):  # The address may still have a zone.
+    except (OSError, ValueError):  # It may be a valid address with a zone, such as `%eth0`.
         address = parse_address(client)
         if address is None:
             return client[:KEY_BYTES_MAX]

@@ -1,6 +1,7 @@
-"""Lets an unexpected exception end only the smallest thing that owns it, and reports it as a bug.
+"""Limits the damage of an unexpected exception, and reports it as a bug.
 
-All nodes run the same code on the same input, so a bug that ends one node ends them all.
+All nodes run the same code on the same input, so a bug that ends one node ends them all. Therefore
+an exception ends only the smallest thing that owns it:
 
     the owner is                 use                     what the exception ends
     a connection or a request    `abort_after_bug`       that object, by its `abort`
@@ -9,19 +10,20 @@ All nodes run the same code on the same input, so a bug that ends one node ends 
     one of several subscribers   `call_each`             that call
     a block, such as one round   `Contained`             the block
     a task that does one job     `run_once`              the task
-    a task that lasts: a part    `keep_running`          the task, which restarts after a pause
+    a long-lived task            `keep_running`          the task, which restarts after a pause
     a step that must be done     `call_until_done`       that call, which a task then repeats
 
-Code that runs often uses `except Exception: report_bug(part)` for a block, which costs nothing.
+The argument `part` is the name of the subsystem under which the bug is reported. Hot code uses
+`except Exception: report_bug(part)` instead of `Contained`, because that costs nothing.
 
 An exception in a child task or in an alarm reaches the task that owns it, and so the nearest of
-these. A part keeps its results in an object that outlives its task, and releases in `finally` what
-it must not keep without running, such as what a lease allows:
+these handlers. A subsystem keeps its results in an object that outlives its task. In `finally` it
+releases what it must not keep while it is not running, such as an address for which it has a lease:
 
     nursery.start_soon(keep_running, "floating addresses", addresses.run)
 
-Only the few tasks that docs/architecture.md lists as fatal run without containment. Where their
-code is called by others, it is marked as `fatal`.
+Only the few tasks that docs/architecture.md lists as fatal run without containment. Where other
+code calls their functions, these are marked as `fatal`.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -34,8 +36,9 @@ from meshlb.logs.bugs import report_bug
 
 PAUSE_S_MIN: Final = 0.25
 PAUSE_S_MAX: Final = 30.0
-"""The pause before a failed part starts again doubles between these limits. It is short again once
-the part has run for `PAUSE_S_MAX`."""
+"""The back-off before a failed task starts again doubles between these limits. It is reset once the
+task has run for `PAUSE_S_MAX`.
+"""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,26 +46,29 @@ Ts = TypeVarTuple("Ts")
 
 
 class FatalError(BaseException):
-    """Ends the process, because going on after its `__cause__` could break a promise.
+    """Ends the process, because continuing after its `__cause__` could break a guarantee.
 
-    It is not an `Exception`, so nothing contains it.
+    It is not an `Exception`, so none of the handlers in this module catches it.
     """
 
 
 def fatal(part: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Mark a function of `part` that must not be left half done: it raises only `FatalError`."""
+    """Return a decorator that turns each exception of a function into a `FatalError`.
 
-    def mark(function: Callable[P, T]) -> Callable[P, T]:
+    It is for functions that must not be left half done. `part` names their subsystem.
+    """
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @wraps(function)
-        def call(*arguments: P.args, **keywords: P.kwargs) -> T:
+        def wrapper(*arguments: P.args, **keywords: P.kwargs) -> T:
             try:
                 return function(*arguments, **keywords)
             except Exception as error:
                 raise FatalError(part) from error
 
-        return call
+        return wrapper
 
-    return mark
+    return decorate
 
 
 class Abortable(Protocol):
@@ -84,7 +90,7 @@ def abort_after_bug(subject: Abortable) -> None:
 
 
 def abort_callback_owner(callback: object) -> None:
-    """Report the exception that `callback` has just raised, and end its object if it can be."""
+    """Report the exception that `callback` has just raised, and abort its object if possible."""
     while isinstance(callback, partial):
         callback = callback.func
     owner = getattr(callback, "__self__", callback)
@@ -104,7 +110,7 @@ def call_each(part: str, callbacks: Iterable[Callable[[*Ts], object]], *argument
 
 
 class Contained:
-    """A block whose exception is reported as a bug in `part`, and goes no further."""
+    """A context manager that reports an exception as a bug in `part`, and suppresses it."""
 
     __slots__ = ("_part", "has_failed")
 
@@ -119,18 +125,19 @@ class Contained:
         if error is None:
             return False
         group = error if isinstance(error, BaseExceptionGroup) else BaseExceptionGroup("", [error])
-        failures, others = group.split(Exception)
-        if failures is None:
+        failures, base_exceptions = group.split(Exception)
+        if failures is None:  # Cancellations and fatal errors are not bugs to be contained.
             return False
         self.has_failed = True
         report_bug(self._part)
-        if others is not None:  # A cancellation or a fatal error has come at the same time.
-            raise others from None
+        if base_exceptions is not None:
+            # A cancellation or a fatal error has come at the same time.
+            raise base_exceptions from None
         return True
 
 
 async def run_once(part: str, job: Callable[..., Awaitable[object]], *arguments: object) -> None:
-    """Await `job`; its exception is reported as a bug in `part`, and goes no further."""
+    """Await `job`; if it raises, report that as a bug in `part`, and return normally."""
     with Contained(part):
         await job(*arguments)
 
@@ -153,8 +160,8 @@ async def keep_running(
 ) -> None:
     """Await `run` until it returns; after each exception, call it again after a growing pause.
 
-    With `nursery.start`, `run` gets a `task_status`. The caller goes on once `run` has started, or
-    has failed to.
+    With `nursery.start`, `run` gets a `task_status`. The caller goes on once `run` has reported
+    that it has started, or has raised.
     """
     first_start = _FirstStart(task_status)
     keywords = {} if task_status is trio.TASK_STATUS_IGNORED else {"task_status": first_start}
@@ -164,7 +171,7 @@ async def keep_running(
         with Contained(part):
             await run(*arguments, **keywords)
             return
-        first_start.started()
+        first_start.started()  # `run` has raised; do not leave `nursery.start` waiting.
         if trio.current_time() - began_at >= PAUSE_S_MAX:
             pause_s = PAUSE_S_MIN
         await trio.sleep(pause_s)
@@ -174,13 +181,13 @@ async def keep_running(
 def call_until_done(nursery: trio.Nursery, part: str, step: Callable[[], object]) -> None:
     """Call `step` now; after each exception, a task calls it again after a growing pause."""
 
-    async def again() -> None:
+    async def retry() -> None:
         step()
 
     with Contained(part):
         step()
         return
-    nursery.start_soon(keep_running, part, again)
+    nursery.start_soon(keep_running, part, retry)
 
 
 class _FirstStart:

@@ -1,13 +1,14 @@
-"""Time-outs for many connections at low cost.
+"""A timer wheel, which handles the time-outs of many connections at low cost.
 
-A connection that makes progress notifies nobody; it only notes the time. It is in one bucket of a
-timer wheel. When that bucket is due, the connection checks its time-outs, and returns when to check
-again. So a busy keep-alive connection pays for its time-outs once every few seconds, and not with
-each request. A connection that ends soon is taken out of its bucket, while its memory is still in
-the processor's caches for the next one.
+A connection that makes progress does not move a timer; it only notes the time. It is in one bucket
+of the wheel. When that bucket is due, the connection checks its time-outs, and returns when to
+check again. So a busy keep-alive connection pays for its time-outs once every few seconds, and not
+with each request. A connection that closes earlier is taken out of its bucket, so that its memory
+can be reused while it is still in the processor's caches.
 
 If the wheel is late, this process was stalled or overloaded, so a peer may only just have received
-what it should answer. The wheel then grants `GRACE_S`. Tasks use `own_time` for the same purpose.
+what it should answer. The wheel then postpones the checks by `GRACE_S`. Tasks use `own_time` for
+the same purpose.
 """
 
 import math
@@ -19,33 +20,37 @@ TICK_S = 0.1
 """The width of a bucket: a time-out may be late by this much."""
 
 LATE_S: Final = 0.5
-"""If a check of time-outs is later than planned by this much, this process is to blame."""
+"""A check of time-outs that is late by more than this shows that the process was stalled or
+overloaded.
+"""
 
 GRACE_S: Final = 1.0
 """The extra time for peers after a late check. It is given once, so time-outs still expire."""
 
 ASKED_MAX: Final = 32
-"""How many subjects are checked at a time.
+"""How many objects are checked in one call of `expire`.
 
-Thousands of clients that connected together may time out together, and closing each takes a moment:
-other connections get their turn in between.
+Thousands of clients that connected together may time out together, and closing each takes a moment.
+The limit lets other connections be served in between.
 """
 
 
 class Expiring(Abortable, Protocol):
-    """An object with time-outs, usually a connection; the timer wheel calls it a *subject*."""
+    """An object with time-outs, usually a connection."""
 
     def check_deadline(self, now: float) -> float | None:
         """Act on time-outs that have passed; return when to check again, or None for never.
 
-        The result must not be later than the earliest time-out that a change of phase between now
-        and then could bring.
+        The object may enter a phase with a shorter time-out before the next check. The result must
+        not be later than the earliest time at which such a time-out could expire.
         """
         ...
 
 
 _Buckets = dict[float, dict[Expiring, None]]
-"""Subjects by their tick."""
+"""The objects to check, by their tick: the time of the check divided by `TICK_S`. The inner dicts
+are ordered sets.
+"""
 
 
 class Deadlines:
@@ -62,9 +67,9 @@ class Deadlines:
         """Call `subject.check_deadline` at `at` (monotonic seconds) or up to `TICK_S` later.
 
         Returns:
-            The subject's tick, for `forget`.
+            The number of the bucket (its tick), for `forget`.
         """
-        tick = int(at / TICK_S) + 1
+        tick = int(at / TICK_S) + 1  # Round up, so that the check is not early.
         bucket = self._buckets.get(tick)
         if bucket is None:
             self._buckets[tick] = {subject: None}
@@ -74,9 +79,9 @@ class Deadlines:
         return tick
 
     def add_exact(self, subject: Expiring, at: float) -> None:
-        """Call `subject.check_deadline` at `at`, without a grace period.
+        """Call `subject.check_deadline` at `at`, without rounding up or a grace period.
 
-        This costs a bucket, so it is for few subjects.
+        Each such call usually takes a bucket of its own, so use it only for a few objects.
         """
         tick = at / TICK_S
         self._exact_buckets.setdefault(tick, {})[subject] = None
@@ -91,34 +96,39 @@ class Deadlines:
                 del self._buckets[tick]
 
     def expire(self, now: float) -> None:
-        """Check the subjects that are due; `next_at` stays in the past if some of them are left."""
+        """Check the objects that are due, but at most `ASKED_MAX`.
+
+        If some of them are left, `next_at` stays in the past.
+        """
         if self._may_give_grace and now > self.next_at + LATE_S:
             self._grace_until = now + GRACE_S
             self._may_give_grace = False
-        left = self._check(self._exact_buckets, now, ASKED_MAX)
+
+        checks_left = self._check(self._exact_buckets, now, ASKED_MAX)
         if now >= self._grace_until:
-            self._may_give_grace = self._check(self._buckets, now, left) > 0
+            # Allow another grace period only when all overdue checks have been made.
+            self._may_give_grace = self._check(self._buckets, now, checks_left) > 0
         self.next_at = min(
             max(min(self._buckets, default=math.inf) * TICK_S, self._grace_until),
             min(self._exact_buckets, default=math.inf) * TICK_S,
         )
 
-    def _check(self, buckets: _Buckets, now: float, left: int) -> int:
-        """Check at most `left` subjects that are due; return how many more may be checked."""
+    def _check(self, buckets: _Buckets, now: float, checks_left: int) -> int:
+        """Check at most `checks_left` objects that are due; return how many more may be checked."""
         for tick in sorted(tick for tick in buckets if tick * TICK_S <= now):
-            bucket = buckets.get(tick)  # A subject may `forget` the last one of a bucket.
-            while bucket and left:
-                left -= 1
+            bucket = buckets.get(tick)  # An earlier check may have removed it, by `forget`.
+            while bucket and checks_left:
+                checks_left -= 1
                 subject, _ = bucket.popitem()
                 try:
-                    again_at = subject.check_deadline(now)
+                    next_check_at = subject.check_deadline(now)
                 except Exception:
                     abort_after_bug(subject)
                     continue
-                if again_at is not None:
-                    self.add(subject, max(again_at, now))
+                if next_check_at is not None:
+                    self.add(subject, max(next_check_at, now))
             if bucket:
-                break
-            if not buckets.get(tick):
+                break  # The limit has been reached.
+            if not buckets.get(tick):  # A check may have made a new bucket for this tick.
                 buckets.pop(tick, None)
-        return left
+        return checks_left

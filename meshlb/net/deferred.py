@@ -25,7 +25,7 @@ class DeferredCalls(list[Callable[[], None]]):
             self.run()
 
     def run(self) -> None:
-        """Make all calls; one that raises is logged."""
+        """Make all queued calls; an exception in one of them is reported as a bug."""
         calls = self.copy()
         self.clear()
         for call in calls:

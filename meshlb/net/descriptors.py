@@ -1,8 +1,8 @@
 """Divides the limit on open files among clients, backend connections, probes and UDP flows.
 
 Each client takes two descriptors, so a node accepts as many clients as its limit allows, and
-refuses to start if that is too few to be useful. Some are reserved, so that clients cannot cut a
-node off: members, health probes and the admin API need descriptors at any time.
+refuses to start if that is too few to be useful. Some descriptors are reserved, so that clients
+cannot cut a node off: links to other nodes, health probes and the admin API need them at any time.
 
 The kernel gives out the lowest number that is free, so the number of a new descriptor tells how
 many are in use.
@@ -17,7 +17,7 @@ from typing import Final
 from meshlb.errors import DescriptorError
 
 RESERVED_MAX: Final = 256
-"""An eighth of the limit on open files is kept from clients, but at most this many."""
+"""An eighth of the limit on open files is reserved, but at most this many descriptors."""
 
 
 def left_to_clients() -> int:
@@ -29,7 +29,8 @@ def left_to_clients() -> int:
 def left_to_requests() -> int:
     """Return how many descriptors may be open while connections to backends are still opened.
 
-    There are more than for accepting clients, as those that were accepted may need a connection.
+    This is more than `left_to_clients`, because the clients that were already accepted may still
+    need a backend connection.
     """
     limit = allowed()
     return limit - _reserved(limit) // 2
@@ -38,21 +39,22 @@ def left_to_requests() -> int:
 def left_to_probes() -> int:
     """Return how many health probes may run at a time: few once clients have used their share."""
     limit = allowed()
-    is_short = (free := next_free()) is None or free >= left_to_clients()
-    return max(1, _reserved(limit) // 4 if is_short else limit // 8)
+    free_fd = next_free()
+    is_running_low = free_fd is None or free_fd >= left_to_clients()
+    return max(1, _reserved(limit) // 4 if is_running_low else limit // 8)
 
 
 def next_free() -> int | None:
-    """Return the number that the next descriptor would get; None if there is none."""
+    """Return the number that the next descriptor would get; None if none can be opened."""
     try:
-        with socket.socket(socket.AF_UNIX) as newest:
-            return newest.fileno()
+        with socket.socket(socket.AF_UNIX) as probe:
+            return probe.fileno()
     except OSError:
         return None
 
 
 def uses_last(pid: int) -> bool:
-    """Return whether another process has opened the last descriptor that it may have."""
+    """Return whether the process `pid` has the highest descriptor open that its limit allows."""
     try:
         soft, _ = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     except OSError:
@@ -61,10 +63,10 @@ def uses_last(pid: int) -> bool:
 
 
 def left_to_flows() -> int:
-    """Return how many descriptors the flows of a UDP listener may use.
+    """Return how many descriptors the flows of one UDP listener may use.
 
-    Anybody can begin flows by sending datagrams, and each lasts until it has been idle for a long
-    time.
+    A flow is the datagrams of one client, and has its own socket to a backend. Anybody can begin
+    flows by sending datagrams, and each lasts until it has been idle for a long time.
     """
     return allowed() // 4
 
@@ -77,7 +79,8 @@ def left_to_all_flows() -> int:
 def left_to_unauthenticated() -> int:
     """Return how many descriptors unauthenticated peers may hold at each of the node's own ports.
 
-    There are four such ports, so a flood at all of them takes half of the descriptors.
+    There are four such ports (admin, mesh, Redis and DNS), so a flood at all of them takes half of
+    the descriptors.
     """
     return allowed() // 8
 
@@ -104,13 +107,13 @@ def raise_limit() -> None:
     Raises:
         DescriptorError: the limit is too low for a node.
     """
-    soft, highest = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft, new_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (highest, highest))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, new_limit))
     except (OSError, ValueError):  # ValueError: the system call fails with EPERM.
-        highest = soft
-    if highest != resource.RLIM_INFINITY and highest < DESCRIPTORS_MIN:
+        new_limit = soft
+    if new_limit != resource.RLIM_INFINITY and new_limit < DESCRIPTORS_MIN:
         raise DescriptorError(
             f"a node needs at least {DESCRIPTORS_MIN} open files, but this process may have only"
-            f" {highest}: raise the limit (`ulimit -Hn`, or LimitNOFILE= in systemd)"
+            f" {new_limit}: raise the limit (`ulimit -Hn`, or LimitNOFILE= in systemd)"
         )

@@ -1,12 +1,12 @@
-"""Lets the reactor wait in the kernel for the whole process, without passes of trio's loop.
+"""Lets the reactor (our epoll loop) do the waiting for the whole process, in place of trio.
 
 Waiting through trio costs a pass of its loop, many times as much as handling an event. So the
-reactor *leads*: it watches trio's epoll descriptor along with its own sockets, and blocks no longer
-than until trio's next deadline. An event then costs one system call, however long the pause before
-it, and no task is delayed.
+reactor polls directly: it watches trio's epoll descriptor along with its own sockets, and blocks no
+longer than until trio's next deadline. An event then costs one system call, however long the pause
+before it, and no task is delayed.
 
-Only one reactor of a process leads. None does with a test's clock, or while a test waits for all
-tasks to block. A reactor that does not lead waits through trio.
+Only one reactor of a process polls directly. None does with a test's clock, or while a test waits
+for all tasks to block. A reactor that does not poll directly waits through trio.
 
 Trio has no public way to reach its epoll descriptor and its next deadline. (Its statistics include
 the deadline, but count all tasks first.) With a version of trio that keeps them elsewhere, the
@@ -41,10 +41,12 @@ class _Ready(trio.abc.Instrument):
 
 
 class DirectPoll:
-    """Lets one reactor poll for trio too. Make it inside trio; its `with` block tracks tasks.
+    """Lets one reactor poll for trio too.
+
+    Create it inside trio. Ready tasks are tracked for the duration of its `with` block.
 
     Attributes:
-        leads: whether the reactor waits for the whole process, and rings the `alarms`.
+        leads: whether the reactor waits for the whole process, and fires the `alarms`.
         has_events: whether trio's descriptor was readable since the last `checkpoint`.
         ready_tasks: the other tasks that trio is about to run.
     """
@@ -55,13 +57,14 @@ class DirectPoll:
         self._handlers = handlers
         self._ready = _Ready()
         self._trios = None if clock_offset_s() is None else _inside_of_trio()
+        """Trio's private state; None with a test's clock, or with an unsuitable version of trio."""
         self.alarms = current_alarms()
         self.ready_tasks = self._ready.tasks
         self.leads = self.has_events = False
 
     def __enter__(self) -> Self:
         trio.lowlevel.add_instrument(self._ready)
-        with contextlib.suppress(AttributeError):
+        with contextlib.suppress(AttributeError):  # This patches private parts of trio.
             _retry_wake_ups()
         return self
 
@@ -71,13 +74,13 @@ class DirectPoll:
 
     @property
     def may_lead(self) -> bool:
-        """Whether no reactor leads yet, and this one can."""
+        """Whether this reactor can start to poll directly, and no reactor does so yet."""
         return not (self.alarms.are_polled or self._trios is None or self._trios.waiting_for_idle)
 
     async def lead(self) -> None:
         """Start polling for the whole process; call this only if `may_lead` is true."""
         assert self._trios is not None
-        # Two epoll descriptors cannot watch each other.
+        # Two epoll descriptors cannot watch each other, so first take ours out of trio's.
         trio.lowlevel.notify_closing(self._epoll.fileno())
         self._epoll.register(self._trios.descriptor, select.EPOLLIN)
         self._handlers[self._trios.descriptor] = self._note_events
@@ -87,6 +90,7 @@ class DirectPoll:
             await self.checkpoint()
 
     def _step_down(self) -> None:
+        """Go back to waiting through trio, if the reactor polls directly."""
         if self.leads and self._trios is not None:
             self.leads = False
             self.alarms.set_polled(are_polled=False)
@@ -105,7 +109,10 @@ class DirectPoll:
             self._step_down()
 
     def free_until(self, now: float) -> float:
-        """Return until when the reactor may keep trio waiting; -inf if trio has work now."""
+        """Return until when the reactor may keep trio waiting; -inf if trio has work now.
+
+        Without direct polling the result is `now` at most, so that the reactor does not block.
+        """
         if self.ready_tasks or self.has_events:
             return -math.inf
         return self._trios.next_deadline() if self.leads and self._trios is not None else now
@@ -118,9 +125,12 @@ def clock_offset_s() -> float | None:
 
 
 class _TrioInternals(NamedTuple):
-    """The parts of trio that tell when it has work: its epoll descriptor and its next deadline.
+    """The private parts of trio that tell when it has work.
 
-    A thread that has work for trio also wakes it through the descriptor.
+    Attributes:
+        descriptor: trio's epoll descriptor. A thread with work for trio also makes it readable.
+        next_deadline: returns the earliest deadline of trio's cancel scopes.
+        waiting_for_idle: the tasks in `trio.testing.wait_all_tasks_blocked`.
     """
 
     descriptor: int
@@ -129,7 +139,7 @@ class _TrioInternals(NamedTuple):
 
 
 def _inside_of_trio() -> _TrioInternals | None:
-    """Return these parts of the current trio run; None if this version keeps them elsewhere."""
+    """Return the internals of the current trio run; None if this version keeps them elsewhere."""
     try:
         from trio._core._run import GLOBAL_RUN_CONTEXT
 
@@ -164,7 +174,10 @@ def _retry_wake_ups() -> None:
 
 
 def missing_names() -> tuple[str, ...]:
-    """Return the private names that the running trio lacks; none if trio does not run."""
+    """Return the private parts of trio that direct polling needs, but this version lacks.
+
+    The result is empty outside of a trio run.
+    """
     try:
         trio.lowlevel.current_trio_token()
     except RuntimeError:

@@ -1,10 +1,14 @@
 """Sends messages with open descriptors to another process, over a Unix stream socket.
 
-An upgrade passes sockets to the new process this way. A message is an `FdMessage`. Its frame has a
-header with the size of the content and the number of descriptors, and then the content. The kernel
-delivers descriptors with the first byte that they were sent with, and a read never continues past
-the message of that byte. The kernel takes a few hundred descriptors at a time: the first ones are
-sent with the header, and each further batch with an empty byte between header and content.
+A hot upgrade passes sockets to the new process this way (SCM_RIGHTS). Each `FdMessage` is sent as:
+
+    header       the size of the content and the number of descriptors; carries the first batch
+    zero bytes   one for each further batch of descriptors, which it carries
+    content      the name and the payload, in msgpack
+
+There are batches because the kernel takes only a few hundred descriptors at a time. It delivers
+descriptors with the first byte that they were sent with, and one read never continues past the data
+of that `sendmsg`.
 """
 
 import array
@@ -76,8 +80,8 @@ class FdChannel:
     @classmethod
     def pair(cls) -> tuple[Self, socket.socket]:
         """Return a channel for this process, and the socket for the other process."""
-        here, there = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-        return cls(here), there
+        own_end, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+        return cls(own_end), other_end
 
     def close(self) -> None:
         """Close the socket; closing twice does no harm."""
@@ -85,25 +89,27 @@ class FdChannel:
 
     async def send(self, message: FdMessage) -> None:
         """Send a message; waits while the other process does not read."""
-        owners: list[socket.socket | io.FileIO] = [*message.sockets, *message.files]
+        attachments: list[socket.socket | io.FileIO] = [*message.sockets, *message.files]
         content = msgpack.packb([message.what, message.payload])
         assert len(content) <= MESSAGE_BYTES_MAX
-        header = _HEADER.pack(len(content), len(owners))
-        fds = array.array("i", [owner.fileno() for owner in owners])
+        header = _HEADER.pack(len(content), len(attachments))
+        fds = array.array("i", [attachment.fileno() for attachment in attachments])
         try:
             await self._send_all(header, fds[:DESCRIPTORS_MAX])
             for start in range(DESCRIPTORS_MAX, len(fds), DESCRIPTORS_MAX):
                 await self._send_all(b"\0", fds[start : start + DESCRIPTORS_MAX])
-            await self._send_all(content, fds[:0])
+            await self._send_all(content, fds[:0])  # No descriptors.
         except (OSError, trio.ClosedResourceError) as error:
             raise HandOverError(f"the other process is gone: {error}") from error
 
     async def _send_all(self, content: bytes, fds: "array.array[int]") -> None:
         ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fds)] if fds else []
-        rest = memoryview(content)
-        while rest:
+        unsent = memoryview(content)
+        while unsent:
             try:
-                rest, ancillary = rest[await self._sock.sendmsg([rest], ancillary) :], []
+                sent_bytes = await self._sock.sendmsg([unsent], ancillary)
+                unsent = unsent[sent_bytes:]
+                ancillary = []  # The descriptors have gone with the first bytes.
             except OSError as error:
                 if error.errno not in NO_MEMORY:
                     raise
@@ -114,10 +120,11 @@ class FdChannel:
         fds: list[int] = []
         try:
             header = await self._receive_with(fds, _HEADER.size)
-            size, count = _HEADER.unpack(header)
-            while DESCRIPTORS_MAX <= len(fds) < count:
+            size, fd_count = _HEADER.unpack(header)
+            # Each further batch of descriptors comes with one filler byte.
+            while DESCRIPTORS_MAX <= len(fds) < fd_count:
                 await self._receive_with(fds, 1)
-            if size > MESSAGE_BYTES_MAX or count != len(fds):
+            if size > MESSAGE_BYTES_MAX or fd_count != len(fds):
                 raise HandOverError("the other process sent a malformed message")
             what, payload = _read(await self._receive_exactly(size))
         except BaseException as error:
@@ -126,12 +133,13 @@ class FdChannel:
             if isinstance(error, OSError | trio.ClosedResourceError):
                 raise HandOverError(f"the other process is gone: {error}") from error
             raise
-        are_sockets = {fd: stat.S_ISSOCK(os.fstat(fd).st_mode) for fd in fds}
+
+        is_socket = {fd: stat.S_ISSOCK(os.fstat(fd).st_mode) for fd in fds}
         return FdMessage(
             str(what),
             payload,
-            [_adopted(fd) for fd in fds if are_sockets[fd]],
-            [io.FileIO(fd) for fd in fds if not are_sockets[fd]],
+            [_adopted(fd) for fd in fds if is_socket[fd]],
+            [io.FileIO(fd) for fd in fds if not is_socket[fd]],
         )
 
     async def expect(self, what: str) -> FdMessage:
@@ -152,14 +160,15 @@ class FdChannel:
         """Return this many bytes; the descriptors that come with them are added to `fds`."""
         received = b""
         while len(received) < size_bytes:
-            # A helper process that starts meanwhile would keep inherited connections open.
+            # Without close-on-exec, a helper process that starts meanwhile would inherit the
+            # connections, and keep them open.
             piece, ancillary, _, _ = await self._sock.recvmsg(
                 size_bytes - len(received), _ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC
             )
             for level, kind, content in ancillary:
                 if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-                    whole = len(content) - len(content) % _FD_BYTES
-                    fds += array.array("i", content[:whole])
+                    complete_bytes = len(content) - len(content) % _FD_BYTES
+                    fds += array.array("i", content[:complete_bytes])
             if not piece:
                 raise HandOverError("the other process has hung up")
             received += piece
@@ -176,6 +185,7 @@ class FdChannel:
 
 
 def _read(content: bytes) -> tuple[object, Any]:
+    """Return the name and the payload of a message."""
     try:
         what, payload = msgpack.unpackb(content)
     except (ValueError, TypeError, msgpack.exceptions.UnpackException) as error:

@@ -1,8 +1,9 @@
 """Keeps the pauses of Python's garbage collector short in a process whose heap grows as it runs.
 
-A full collection looks at every object, and stops all clients meanwhile: half a second with 20,000
-pods. So the survivors of a slow collection are exempted from later ones (`gc.freeze`). Some of them
-become garbage later, which is why all are looked at again from time to time.
+A full collection scans every object, and stops all clients meanwhile: for half a second with 20,000
+Kubernetes pods. So the survivors of a slow collection are frozen (`gc.freeze`), which exempts them
+from later collections. Some of them become garbage later, so all objects are unfrozen and scanned
+again from time to time.
 """
 
 import gc
@@ -18,18 +19,20 @@ some 500 MB of objects, which bounds the uncollected garbage."""
 
 FULL_EVERY: Final = 1
 """How many collections of the middle generation pass between two full ones, once objects are
-exempt. A full one then looks only at newer objects, and the sooner it comes, the shorter it is."""
+frozen. A full collection then scans only newer objects, and the sooner it comes, the shorter it is.
+"""
 
 _FULL: Final = 2
 
 
 class ShortPauses:
-    """A callback for `gc.callbacks`."""
+    """A callback for `gc.callbacks` that freezes the survivors of slow collections."""
 
     def __init__(self) -> None:
-        """Begin without exempt objects."""
+        """Begin with no frozen objects."""
         self._began_at = self._exempt_s = 0.0
         self._looks_at_all = False
+        """Whether all objects have been unfrozen for the next full collection."""
 
     def __call__(self, phase: str, collection: dict[str, int]) -> None:
         """Note the start of a collection, or act on its end."""
@@ -41,8 +44,9 @@ class ShortPauses:
             self.after_full(time.thread_time() - self._began_at)
 
     def after_full(self, took_s: float) -> None:
-        """Decide which objects the next full collection looks at."""
+        """Freeze or unfreeze objects after a full collection that took `took_s` of CPU time."""
         if self._looks_at_all:
+            # This collection has scanned everything. Freeze its survivors, and count from zero.
             self._looks_at_all = False
             self._exempt_s = 0.0
             gc.freeze()
@@ -57,5 +61,5 @@ class ShortPauses:
 
 def keep_pauses_short() -> None:
     """Use `ShortPauses` in this process from now on."""
-    if not any(isinstance(each, ShortPauses) for each in gc.callbacks):
+    if not any(isinstance(callback, ShortPauses) for callback in gc.callbacks):
         gc.callbacks.append(ShortPauses())

@@ -1,10 +1,11 @@
-"""A thread that runs jobs which would hold up the reactor.
+"""A thread that runs blocking jobs, which would hold up the reactor (the epoll loop).
 
 Trio's threads are started and awaited by tasks. Here the reactor submits a job and gets a callback,
 however busy the tasks are.
 
-Each side wakes the other through an eventfd, because Python releases its lock during that write. A
-queue would wake the thread while the lock is held, so that it has to sleep and be woken again.
+Each side wakes the other through an eventfd, because Python releases the GIL during that write. A
+queue would wake the thread while the GIL is held, so that it would have to sleep and be woken
+again.
 """
 
 import os
@@ -24,10 +25,10 @@ T = TypeVar("T")
 
 
 class JobThread(Generic[T]):
-    """Runs jobs in a thread, one after the other, while `run` runs.
+    """Runs jobs in a thread, one after the other, for as long as a task is in `run`.
 
     Attributes:
-        is_ending: whether jobs that are submitted from now on are never run.
+        is_ending: whether the thread is stopping. `submit` then discards new jobs.
     """
 
     def __init__(self, reactor: Reactor) -> None:
@@ -37,19 +38,20 @@ class JobThread(Generic[T]):
         self._jobs_fd = self._results_fd = -1
         self.is_ending = False
 
-    def submit(self, job: Callable[[], T], take: Callable[[T], None]) -> None:
-        """Run `job`, which must not raise, in the thread; the reactor calls `take` with its result.
+    def submit(self, job: Callable[[], T], on_result: Callable[[T], None]) -> None:
+        """Run `job` in the thread; the reactor calls `on_result` with its result.
 
-        Jobs that are submitted before `run` wait for it.
+        `job` must not raise. Jobs that are submitted before `run` is called wait for it.
         """
         if not self.is_ending:
-            self._jobs.append((job, take))
+            self._jobs.append((job, on_result))
             if self._jobs_fd >= 0:
                 os.eventfd_write(self._jobs_fd, 1)
 
     async def run(self) -> None:
         """Run jobs until cancelled; then finish those already submitted and deliver the results."""
         try:
+            # It starts at 1, so that the thread finds the jobs that were submitted earlier.
             self._jobs_fd = os.eventfd(1, os.EFD_CLOEXEC)
             self._results_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
             self._reactor.register(self._results_fd, self._on_results)
@@ -59,7 +61,7 @@ class JobThread(Generic[T]):
                     await trio.sleep_forever()
                 finally:
                     self.is_ending = True
-                    os.eventfd_write(self._jobs_fd, 1)
+                    os.eventfd_write(self._jobs_fd, 1)  # Wake the thread, so that it can end.
         finally:
             self.is_ending = True
             self._reactor.unregister(self._results_fd)
@@ -71,11 +73,12 @@ class JobThread(Generic[T]):
     def finish(self) -> None:
         """Run any jobs that the job thread has left undone, in the calling thread."""
         while self._jobs:
-            job, take = self._jobs.popleft()
-            take(job())
+            job, on_result = self._jobs.popleft()
+            on_result(job())
 
     async def _keep_thread(self) -> None:
-        limiter = trio.CapacityLimiter(1)  # It takes none of trio's shared slots.
+        """Start the thread, with retries, and wait until it has ended."""
+        limiter = trio.CapacityLimiter(1)  # Do not use up a slot of trio's default limiter.
         while True:
             try:
                 await trio.to_thread.run_sync(self._work, limiter=limiter)
@@ -88,8 +91,8 @@ class JobThread(Generic[T]):
         while self._jobs or not self.is_ending:
             os.read(self._jobs_fd, 8)  # Unlike `eventfd_read`, it goes on waiting after a signal.
             while self._jobs:
-                job, take = self._jobs.popleft()
-                self._done.append((take, job()))
+                job, on_result = self._jobs.popleft()
+                self._done.append((on_result, job()))
                 os.eventfd_write(self._results_fd, 1)
 
     def _on_results(self, event: int) -> None:
@@ -98,12 +101,12 @@ class JobThread(Generic[T]):
 
     def _return_results(self) -> None:
         for _ in range(len(self._done)):  # Results that come meanwhile wait for the next event.
-            take, result = self._done.popleft()
-            take(result)
+            on_result, result = self._done.popleft()
+            on_result(result)
 
 
 class CommitThread(JobThread[T]):
-    """The thread for the commits of a store, in which a bug ends the process."""
+    """The thread for the disk commits of a store. An exception in it ends the process."""
 
     @fatal("the commits of the stores")
     def _work(self) -> None:

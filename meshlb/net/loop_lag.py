@@ -1,14 +1,15 @@
 """Measures how late the event loop of this process runs its timers.
 
-Owns no timer, so it does not wake an idle process: the `alarms` that ring anyway report here.
-A stall therefore seems shorter than it was, by at most the pause between two of them.
+This module has no timer of its own, so it does not wake an idle process: the `alarms` that fire
+anyway report their delay here. A stall therefore seems shorter than it was, by at most the interval
+between two alarms.
 """
 
 from typing import Final
 
 
 class LoopLag:
-    """The lag of one process: that of its latest timer, and the largest one."""
+    """The event loop lag of one process: how late its latest timer was, and the maximum so far."""
 
     __slots__ = ("largest_s", "latest_s")
 

@@ -1,4 +1,4 @@
-"""Hands one mail to a relay. Every call blocks, so it belongs in a thread."""
+"""Sends one mail to an SMTP relay. Every call blocks, so it belongs in a thread."""
 
 import base64
 import contextlib
@@ -14,16 +14,24 @@ from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 PORTS: Final = {"smtp": 25, "smtp+starttls": 587, "smtps": 465}
 
 REPLY_S: Final = 300.0
+"""How long a relay may take to greet or to answer a command (RFC 5321, 4.5.3.2)."""
+
 CONFIRM_S: Final = 600.0
-"""How long a relay may take to greet or to answer a command, and to confirm the mail, by RFC 5321,
-4.5.3.2. A client that gives up sooner sends duplicates."""
+"""How long a relay may take to confirm the mail's content (same section). A client that gives up
+sooner sends duplicates."""
 
 HEAD_BYTES_MAX: Final = 8_192
 """The longest response of a proxy to CONNECT."""
 
 
 class MailError(Exception):
-    """A refusal. Its text has none of the server's words, which may repeat the login."""
+    """A refusal by the relay or the proxy.
+
+    The message does not quote the server's reply, because that may repeat the credentials.
+
+    Attributes:
+        is_about_content: whether the relay has permanently rejected the content of the mail.
+    """
 
     def __init__(self, reason: str, *, is_about_content: bool = False) -> None:
         super().__init__(reason)
@@ -31,6 +39,8 @@ class MailError(Exception):
 
 
 class _PatientClient(smtplib.SMTP):
+    """An SMTP client with a longer time-out for the reply to the mail's content."""
+
     def data(self, msg: Any) -> tuple[int, bytes]:
         """Send the content, and wait up to `CONFIRM_S` for the relay to confirm it."""
         assert self.sock is not None
@@ -49,9 +59,16 @@ def send(
     tls: ssl.SSLContext,
     timeout_s: float,
 ) -> dict[str, int]:
-    """Send `text`, whose first line is the subject; return the refused recipients with codes.
+    """Send `text` as a mail, with its first line as the subject.
 
-    With `only`, the other recipients of the URL are left out. `timeout_s` is for connecting.
+    Args:
+        url: the relay and its login; the query has the addresses `from` and `recipients`.
+        only: if not empty, the other recipients in the URL are left out.
+        proxy: the URL of an HTTP proxy to connect through, if any.
+        timeout_s: the limit for connecting.
+
+    Returns:
+        The SMTP reply code for each recipient that the relay has refused.
 
     Raises:
         MailError: the relay or the proxy refuses.
@@ -59,7 +76,11 @@ def send(
     """
     relay = urlsplit(url)
     mail = _mail(relay.query, text)
-    to = [each.addr_spec for each in mail["To"].addresses if not only or each.addr_spec in only]
+    recipients = [
+        address.addr_spec
+        for address in mail["To"].addresses
+        if not only or address.addr_spec in only
+    ]
 
     class Client(_PatientClient):
         def _get_socket(self, host: str, port: int, timeout: float) -> socket.socket:
@@ -74,15 +95,16 @@ def send(
     port = relay.port or PORTS[relay.scheme]
     try:
         with contextlib.closing(Client(host, port, "", timeout_s)) as client:
-            # Looking up the machine's name may hang, and strict relays refuse a short one.
+            # Greet the relay with our IP address: looking up the machine's name may hang, and
+            # strict relays refuse an unqualified name.
             assert client.sock is not None
-            own = client.sock.getsockname()[0]
-            client.local_hostname = f"[IPv6:{own}]" if ":" in own else f"[{own}]"
+            own_ip = client.sock.getsockname()[0]
+            client.local_hostname = f"[IPv6:{own_ip}]" if ":" in own_ip else f"[{own_ip}]"
             if relay.scheme == "smtp+starttls":
                 client.starttls(context=tls)
             if relay.username:
                 client.login(unquote(relay.username), unquote(relay.password or ""))
-            refused = client.send_message(mail, to_addrs=to)
+            refused = client.send_message(mail, to_addrs=recipients)
             with contextlib.suppress(OSError):  # The mail has been accepted.
                 client.quit()
             return {name: code for name, (code, _) in refused.items()}
@@ -91,18 +113,19 @@ def send(
     except smtplib.SMTPNotSupportedError as error:
         raise MailError("the relay offers no STARTTLS, or no login") from error
     except smtplib.SMTPResponseException as error:
-        what = "login" if isinstance(error, smtplib.SMTPAuthenticationError) else "mail"
+        refused_step = "login" if isinstance(error, smtplib.SMTPAuthenticationError) else "mail"
         raise MailError(
-            f"the relay refuses the {what} with code {error.smtp_code}",
+            f"the relay refuses the {refused_step} with code {error.smtp_code}",
             is_about_content=isinstance(error, smtplib.SMTPDataError) and error.smtp_code >= 500,
         ) from error
 
 
 def _mail(query: str, text: str) -> EmailMessage:
+    # A "+" in a mail address must not be decoded as a space.
     addresses = parse_qs(query.replace("+", "%2B"))
     mail = EmailMessage()
     mail["From"], mail["To"] = addresses["from"][0], addresses["to"][0]
-    # "=?" would begin an encoded word, which may hold a line break.
+    # "=?" would begin a MIME encoded word, which may hold a line break.
     mail["Subject"] = text.partition("\n")[0].replace("=?", "= ?")
     mail["Date"] = formatdate(usegmt=True)
     mail["Message-ID"] = make_msgid(domain=addresses["from"][0].partition("@")[2])
@@ -112,7 +135,11 @@ def _mail(query: str, text: str) -> EmailMessage:
 
 
 def _tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> socket.socket:
-    """Connect through a proxy; `http.client` would read ahead, and lose the relay's greeting."""
+    """Connect through an HTTP proxy, with CONNECT.
+
+    The response is read byte by byte: `http.client` would read ahead, and lose the relay's
+    greeting.
+    """
     target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n"
     if proxy.username:
@@ -130,4 +157,4 @@ def _tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> socke
             raise MailError("the proxy sent no HTTP response")
         if status[1] != b"200":
             raise MailError(f"the proxy answered with status {int(status[1])}")
-        return sock.dup()
+        return sock.dup()  # The `with` block closes the original.

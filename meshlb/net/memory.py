@@ -1,7 +1,7 @@
 """Makes a process shrink again after a peak of load.
 
-It sets the caches' budget from the available memory, evicts old entries ("tidying"), and returns
-free memory to the kernel when the process is quiet. It runs only when the process wakes anyway.
+It sets the caches' budget from the available memory, evicts old cache entries, and returns free
+memory to the kernel when the process is quiet. It runs only when the process wakes anyway.
 """
 
 import contextlib
@@ -21,14 +21,18 @@ from meshlb.files.cgroups import CGROUPS, PROC, own_groups
 from meshlb.net import alarms
 
 CACHES_BYTES_MAX: Final = 192 << 20
-"""The most that the caches of a process take: enough for 100,000 sessions in active use. Beyond it,
-Python has to route some of their requests."""
+"""The most memory that the caches of a process take: enough for 100,000 sessions in active use.
+With more sessions, some requests miss the cache, and have to be routed in Python.
+"""
 
 CACHES_FRACTION: Final = 0.25
 """The part of a machine's or container's memory that the caches of all processes may take."""
 
-TIDY_EVERY_S, TIDY_AGAIN_S = 1.0, 0.05
-"""The pause between two steps of tidying, and the pause after a step that has left work."""
+TIDY_EVERY_S = 1.0
+"""The pause between two rounds of evicting old cache entries."""
+
+TIDY_AGAIN_S = 0.05
+"""The shorter pause after a round that has left entries to evict."""
 
 RELEASE_EVERY_S: Final = 5.0
 """How often a process checks whether it has memory to give back."""
@@ -59,7 +63,7 @@ def give_back() -> None:
 
 
 class HeapSwing:
-    """Decides when to `give_back`.
+    """Decides when to call `give_back`, by how much the number of allocated objects has changed.
 
     Python collects old garbage, such as the pools that a reload has replaced, only after 200,000
     new objects. A quiet node may need months for those.
@@ -70,40 +74,50 @@ class HeapSwing:
 
     def is_due(self, objects: int, *, busy_fraction: float) -> bool:
         """Note the present number of `objects`, and return whether to give memory back now."""
-        self._least, self._most = min(self._least, objects), max(self._most, objects)
-        has_swung = self._most - self._least > SWING_FRACTION * objects
-        return has_swung and busy_fraction < QUIET_FRACTION
+        self._least = min(self._least, objects)
+        self._most = max(self._most, objects)
+        has_changed_much = self._most - self._least > SWING_FRACTION * objects
+        return has_changed_much and busy_fraction < QUIET_FRACTION
 
 
 class _CpuReading(NamedTuple):
+    """The CPU time that the process had used (`cpu_s`) at the time `at`."""
+
     at: float
     cpu_s: float
 
     def busy_since(self, earlier: "_CpuReading") -> float:
         """Return the part of a core that the process has used since the `earlier` reading."""
-        passed_s = max(self.at - earlier.at, TIDY_AGAIN_S)  # A late step can abut the next tick.
-        return (self.cpu_s - earlier.cpu_s) / passed_s
+        # A late reading can be followed by the next one almost at once, hence the lower bound.
+        elapsed_s = max(self.at - earlier.at, TIDY_AGAIN_S)
+        return (self.cpu_s - earlier.cpu_s) / elapsed_s
 
 
 async def keep_memory(processes: int) -> None:
     """Trim the caches and the heap until cancelled; `processes` is how many share the memory."""
-    swing = HeapSwing(sys.getallocatedblocks())
-    at_check = at_step = _CpuReading(trio.current_time(), time.process_time())
+    trigger = HeapSwing(sys.getallocatedblocks())
+    check_reading = step_reading = _CpuReading(trio.current_time(), time.process_time())
 
     def step() -> float:
-        nonlocal swing, at_check, at_step
+        """Evict cache entries, and release memory if that is due; return the next period."""
+        nonlocal trigger, check_reading, step_reading
         now = trio.current_time()
-        if budget.tidy(now):
+        has_more_to_evict = budget.tidy(now)
+        if has_more_to_evict:
             return TIDY_AGAIN_S
-        before = at_step
-        at_step = _CpuReading(now, time.process_time())
-        if now >= at_check.at + RELEASE_EVERY_S:
-            if swing.is_due(sys.getallocatedblocks(), busy_fraction=at_step.busy_since(at_check)):
-                if at_step.busy_since(before) >= QUIET_FRACTION:
-                    return TIDY_EVERY_S  # The average hides a crowd that has just begun to arrive.
+
+        previous_reading = step_reading
+        step_reading = _CpuReading(now, time.process_time())
+        if now >= check_reading.at + RELEASE_EVERY_S:
+            if trigger.is_due(
+                sys.getallocatedblocks(), busy_fraction=step_reading.busy_since(check_reading)
+            ):
+                if step_reading.busy_since(previous_reading) >= QUIET_FRACTION:
+                    # The average since the last check hides a burst that has only just begun.
+                    return TIDY_EVERY_S
                 give_back()
-                swing = HeapSwing(sys.getallocatedblocks())
-            at_check = _CpuReading(now, time.process_time())
+                trigger = HeapSwing(sys.getallocatedblocks())
+            check_reading = _CpuReading(now, time.process_time())
         return TIDY_EVERY_S
 
     budget.bytes_max = min(CACHES_BYTES_MAX, CACHES_FRACTION * usable_memory_bytes() / processes)

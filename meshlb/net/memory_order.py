@@ -1,10 +1,11 @@
-"""Keeps accesses to memory that processes share in the order of the program.
+"""Memory barriers, which keep the accesses to memory that processes share in program order.
 
 An x86 processor shows its writes to other cores in order, and reads in order. ARM does neither, and
-a system call in between does not change that. This matters wherever one number says that other
-memory is up to date. A number that stands alone, such as a count of connections, needs no order.
+a system call in between does not change that. This matters wherever one number, such as a version,
+says that other memory is up to date. A number that stands alone, such as a count of connections,
+needs no ordering.
 
-The C code uses atomic loads instead. Must not know what the numbers mean.
+The C code uses atomic loads instead. This module must not know what the numbers mean.
 """
 
 import os
@@ -24,16 +25,17 @@ class Numbers(Protocol):
 
 
 def ordered(view: memoryview) -> Numbers:
-    """Wrap `view` so that the CPU keeps reads in order with reads, and writes with writes."""
+    """Return a view whose reads stay in order with each other, and whose writes do too."""
     return view if KEEPS_ORDER else _Fenced(view)
 
 
 def fence() -> None:
     """Make all earlier accesses to memory take effect before all later ones.
 
-    Python has no barrier, but its locks are made of them: nothing earlier passes a release, nothing
-    later passes an acquire, and ARMv8 keeps an acquire behind a release. Merely holding a lock
-    would not do, because accesses from both sides may move into the locked section.
+    Python has no memory barrier, but its locks contain them. No earlier access can move after a
+    release, no later access can move before an acquire, and ARMv8 keeps a release and the next
+    acquire in order. Merely holding a lock would not do, because earlier and later accesses may
+    both move into the locked section.
     """
     lock = Lock()
     lock.acquire()

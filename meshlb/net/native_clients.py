@@ -1,6 +1,7 @@
-"""Python's handle on clients that the C fast path serves ("owns") as plain structs.
+"""Python's handle on native clients: those that exist only as structs in the C fast path.
 
-Python can count them, or take them over. See `proxy/native/clients/clients.h` and decision 76.
+Python can count them, or take them over. See `proxy/native/clients/clients.h` and decision 76 in
+docs/adr/.
 """
 
 from collections.abc import Sequence
@@ -14,11 +15,11 @@ class NativeClient(Abortable, Protocol):
 
     @property
     def began_at(self) -> float:
-        """When it began, on the reactor's clock."""
+        """The time at which the client arrived, on the reactor's clock."""
         ...
 
     def to_python(self) -> Any:
-        """Move it to Python, unless that has been done; return the `Tunnel`, if it is one."""
+        """Move the client to Python, if it is still in C. For a tunnel, return its `Tunnel`."""
         ...
 
 

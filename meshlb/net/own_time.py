@@ -1,12 +1,13 @@
 """Time-outs for tasks that do not count the time in which this process itself was stalled.
 
 Suppose a backend has 2 s to answer, and this process is frozen for 5 s. Trio's time-out would blame
-the backend; these do not. Use them like trio's wherever expiry would blame a backend, a member, a
-worker or a client. Leases and promises about real time use trio's.
+the backend; these do not. Use them like trio's wherever expiry would blame a backend, another node,
+a worker or a client. Leases and other guarantees about real time use trio's time-outs.
 
-A task wakes `STEPS` times within the shortest running time-out, and any time by which it wakes late
-is not counted. So a stall of any length uses up one step at most. Each pass of the loop, however
-slow, still uses up a step, so a real failure is found.
+The clock of this module advances in steps: a background task wakes `STEPS` times within the
+shortest running time-out, and any time by which it wakes late is not counted. So a stall of any
+length uses up one step at most. Each pass of the event loop, however slow, still uses up a step, so
+a real failure is still detected.
 """
 
 import math
@@ -19,7 +20,9 @@ import trio
 from meshlb.net.containment import keep_running
 
 STEPS: Final = 10
-"""How many steps a time-out has at least: enough for the round trips of a TLS handshake."""
+"""The number of steps into which a time-out is divided at least: enough for the round trips of a
+TLS handshake.
+"""
 
 STEP_S_MIN: Final = 0.01
 """The shortest step, so that a time-out with little time left does not keep the process busy."""
@@ -29,7 +32,7 @@ class Timeout:
     """Cancels its `with` block at a deadline on the clock of `current_time`.
 
     Attributes:
-        step_s: the most that one pause of this process may use up.
+        step_s: the most of this time-out that one stall of the process can use up.
     """
 
     __slots__ = ("_clock", "_deadline", "_scope", "step_s")
@@ -67,27 +70,28 @@ class Timeout:
     @contextmanager
     def applied(self) -> Iterator[Self]:
         """Run the block under this time-out."""
-        running = self._clock.running
+        timeouts_by_task = self._clock.running
         task = trio.lowlevel.current_task()
-        running.setdefault(task, []).append(self)
+        timeouts_by_task.setdefault(task, []).append(self)
         try:
             with self._scope:
                 self._clock.plan_for(self)
                 yield self
         finally:
-            running[task].remove(self)
-            if not running[task]:
-                del running[task]
-                if not running:
+            timeouts_by_task[task].remove(self)
+            if not timeouts_by_task[task]:
+                del timeouts_by_task[task]
+                if not timeouts_by_task:
                     self._clock.rest()
 
 
 class _Clock:
-    """The clock of one run of trio, with the task that ends its time-outs."""
+    """A clock that stands still during stalls, with the task that makes its time-outs expire."""
 
     def __init__(self) -> None:
         self.running: dict[trio.lowlevel.Task, list[Timeout]] = {}
         self._lost_s = 0.0
+        """The total length of the stalls so far, by which this clock is behind trio's."""
         self._step_ends_at = math.inf
         """When the current step ends, on trio's clock. `now` stops there until `_run` wakes."""
         self._sleep = trio.CancelScope()
@@ -97,15 +101,16 @@ class _Clock:
         return min(trio.current_time(), self._step_ends_at) - self._lost_s
 
     def rest(self) -> None:
-        """End the step now, because no time-out is left that the process should wake for."""
+        """Stop waking up for steps, because no time-out is running any more."""
         self._lost_s += max(0.0, trio.current_time() - self._step_ends_at)
         self._step_ends_at = self._sleep.deadline = math.inf
 
     def plan_for(self, timeout: Timeout) -> None:
+        """Cancel `timeout` if it is due; else wake `_run` at its deadline, or after one step."""
         self._plan_for(timeout, trio.current_time())
 
     def _plan_for(self, timeout: Timeout, real_now: float) -> None:
-        due_at = timeout.deadline + self._lost_s
+        due_at = timeout.deadline + self._lost_s  # On trio's clock.
         if due_at <= min(real_now, self._step_ends_at):
             timeout.cancel()
             return
@@ -117,8 +122,10 @@ class _Clock:
     async def _run(self) -> None:
         while True:
             real_now = trio.current_time()
+            # The time by which this task has woken late counts as a stall.
             self._lost_s += max(0.0, real_now - self._step_ends_at)
-            self._step_ends_at, self._sleep = math.inf, trio.CancelScope()
+            self._step_ends_at = math.inf
+            self._sleep = trio.CancelScope()
             for timeouts in self.running.values():
                 for timeout in timeouts:
                     self._plan_for(timeout, real_now)
@@ -138,7 +145,7 @@ def _clock() -> _Clock:
 
 
 def current_time() -> float:
-    """Return the time in seconds; it cannot be compared with trio's."""
+    """Return the time in seconds, not counting stalls. It cannot be compared with trio's time."""
     return _clock().now()
 
 
@@ -163,14 +170,14 @@ def fail_after(seconds: float) -> Iterator[Timeout]:
 
 @contextmanager
 def paused() -> Iterator[None]:
-    """Stop the time-outs of the calling task while it waits in a queue of this process."""
+    """Suspend the calling task's time-outs during the block, as for a wait in our own queue."""
     clock = _clock()
     timeouts = clock.running.get(trio.lowlevel.current_task(), ())
-    left = [(timeout, timeout.deadline - clock.now()) for timeout in timeouts]
-    for timeout, _ in left:
+    remaining = [(timeout, timeout.deadline - clock.now()) for timeout in timeouts]
+    for timeout, _ in remaining:
         timeout.deadline = math.inf
     try:
         yield
     finally:
-        for timeout, left_s in left:
-            timeout.deadline = clock.now() + left_s
+        for timeout, remaining_s in remaining:
+            timeout.deadline = clock.now() + remaining_s

@@ -2,7 +2,7 @@
 
 The pipe for splice(2) is empty between two calls: bytes that the target does not take at once are
 read back and returned. So one pipe serves all connections, a stalled connection leaves nothing in
-it, and an upgrade need not pass it on.
+it, and a hot upgrade need not pass it to the new process.
 """
 
 import contextlib
@@ -27,10 +27,10 @@ UNSUPPORTED: Final = frozenset({errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.E
 
 
 class Pipe:
-    """The pipe of a process; `close` releases it.
+    """The splice pipe that all connections of a process share; `close` releases it.
 
     Attributes:
-        works: False once this system has refused to splice.
+        works: whether splice(2) can be used; False once this system has refused it.
     """
 
     def __init__(self) -> None:
@@ -52,8 +52,8 @@ class Pipe:
         """Move received bytes from one socket to the other; both are non-blocking.
 
         Returns:
-            The number of bytes taken from the source, 0 after its FIN; and the last of these bytes,
-            if the target did not take them.
+            The number of bytes read from the source, 0 after its FIN; and the tail of these bytes
+            that the target did not accept, which the caller has to send later.
 
         Raises:
             BlockingIOError: the source has received nothing new; or splicing is refused here, and
@@ -63,23 +63,27 @@ class Pipe:
         if not self._is_enlarged:
             self._enlarge()
         try:
-            taken = left = os.splice(source_fd, self._entry, SPLICE_BYTES_MAX, flags=_FLAGS)
+            read_bytes = bytes_in_pipe = os.splice(
+                source_fd, self._entry, SPLICE_BYTES_MAX, flags=_FLAGS
+            )
         except OSError as error:
             if error.errno not in UNSUPPORTED:
                 raise
             self.works = False
             raise BlockingIOError from error
+
         try:
-            while left:
-                left -= os.splice(self._exit, target_fd, left, flags=_FLAGS)
+            while bytes_in_pipe:
+                bytes_in_pipe -= os.splice(self._exit, target_fd, bytes_in_pipe, flags=_FLAGS)
         except OSError as error:
-            rest = os.read(self._exit, left)
+            # Leave the pipe empty for the next connection.
+            unsent = os.read(self._exit, bytes_in_pipe)
             if error.errno in UNSUPPORTED:
                 self.works = False
             elif not isinstance(error, BlockingIOError):
                 raise
-            return taken, rest
-        return taken, b""
+            return read_bytes, unsent
+        return read_bytes, b""
 
     def close(self) -> None:
         """Close both ends of the pipe."""

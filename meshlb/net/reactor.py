@@ -2,11 +2,12 @@
 
 Handlers are synchronous and must not block.
 
-Usually the reactor *leads*: it blocks in epoll for the whole process, and yields to trio when
-trio has work (see `direct_poll`). It then also runs the *alarms*, the timers of periodic work. A
-reactor that cannot lead, as under a test's clock, sleeps in trio like any other task.
+Usually the reactor polls directly: it blocks in epoll for the whole process, and yields to trio
+when trio has work (see `direct_poll`). It then also fires the alarms, which are the timers of
+periodic work. A reactor that cannot poll directly, as under a test's clock, sleeps in trio like any
+other task.
 
-The events that one call of epoll reports are a *batch*:
+The reactor works in batches, each of which is the events that one call of epoll reports:
 
 - All handlers of a batch run without a task switch. The reactor also waits for the next events
   without a pass of trio's loop (`direct_poll`).
@@ -16,15 +17,16 @@ The events that one call of epoll reports are a *batch*:
 - The mask that a handler gets is a hint: the socket may have been read already.
 - Work that is needed once for all events of a batch runs after them (`call_after_batch`). The
   busier a node is, the fewer such calls there are for each event.
-- A handler may read once and return, as it is called again while there is more. So all connections
-  get their turn.
-- Closing a connection costs as much as several requests, and clients may leave in crowds. So only
-  `ENDS_MAX` connections end in a batch; the kernel reports the others again, after newer events.
+- A handler may read once and return, as it is called again while there is more. So no connection
+  starves the others.
+- Closing a connection costs as much as several requests, and many clients may leave at once. So a
+  batch handles at most `ENDS_MAX` hang-ups; the kernel reports the others again,
+  after newer events.
 - Work that costs as much as hundreds of events, such as a handshake, is limited by the `scheduler`.
-- After a long batch, trio's tasks may run for as long. An answer to a probe or to a member takes
-  dozens of passes of trio's loop, and must not wait for a batch in each of them.
+- After a long batch, trio's tasks may run for as long. An answer to a health probe or to another
+  node takes dozens of passes of trio's loop, and must not wait for a batch in each of them.
 - A client must not be timed out because this process reads late. So a time-out takes effect only
-  once all events that came before it were handled, even if a crowd takes several batches
+  once all events that came before it were handled, even if that takes several batches
   (`_all_read_until`).
 """
 
@@ -50,20 +52,24 @@ BROKEN: Final = select.EPOLLERR | select.EPOLLHUP
 """The events that epoll always reports."""
 
 BATCH_EVENTS_MAX: Final = 512
-"""The most events that are handled before other tasks get their turn."""
+"""The most events that are handled before other tasks may run."""
 
 BUSY_EVENTS_MIN: Final = 8
 """After a batch of at least this many events, the next one is fetched without waiting."""
 
 ENDS: Final = BROKEN | select.EPOLLRDHUP
-"""The events of a connection that is broken, or whose peer has finished sending."""
+"""The events of a hang-up: the connection is broken, or its peer has finished sending."""
 
 ENDS_MAX: Final = 16
-"""The most connections that end in a batch, and the most that `in_turns` handles at once."""
+"""The most hang-ups that one batch handles.
+
+It is also the most objects that `in_turns` handles at once.
+"""
 
 EVENTS_OF_END: Final = 4
 """The number of epoll events assumed for a closing connection: for its last request, its end of
-stream, and its sent response."""
+stream, and its sent response.
+"""
 
 YIELD_S_MAX: Final = 0.001
 """The longest time for which a busy reactor keeps trio from running other tasks."""
@@ -73,7 +79,7 @@ WAIT_S_MAX: Final = 5.0
 cancellation that one of its own handlers has requested."""
 
 OVERSLEPT_S: Final = 0.005
-"""A wait that ends this late and without events is checked once more before any timer runs.
+"""If a wait ends this late and without events, epoll is asked once more before any timer runs.
 
 If the process was stopped during the wait, the kernel reports none of the events that came since.
 """
@@ -91,11 +97,19 @@ alarms are always due again, so tasks would otherwise advance only one step per 
 A = TypeVar("A", bound=Abortable)
 
 Handler = Callable[[int], None]
-"""Called with the event mask. If it raises, `abort` is called on it, or on a method's object."""
+"""A function that is called with the event mask of a descriptor.
+
+If it raises, the object that it is a method of, or else the handler itself, is aborted if it has an
+`abort` method.
+"""
 
 
 class FastPath(Protocol):
-    """The C event loop, which dispatches events and handles some without calling Python."""
+    """The C event loop, which dispatches events and handles some without calling Python.
+
+    A native client is one that exists only as a C struct. A `plan` is routing that has been
+    compiled for the C code. An exchange is one request with its response.
+    """
 
     @property
     def failed(self) -> tuple[int, Handler] | None:
@@ -103,9 +117,9 @@ class FastPath(Protocol):
         ...
 
     def serve(self, until: float) -> int:
-        """Handle one batch, and further ones for as long as no handler is called.
+        """Handle one batch, and further ones for as long as no Python handler is called.
 
-        It sets `batch` and `now` of the reactor. If it raises, the next call continues after the
+        This sets `batch` and `now` of the reactor. If it raises, the next call continues after the
         event whose handler has raised.
 
         Args:
@@ -118,7 +132,10 @@ class FastPath(Protocol):
 
     @property
     def ends(self) -> int:
-        """How many connections have ended in the last batch; if `ENDS_MAX`, others may be left."""
+        """The number of hang-ups that the last batch has handled.
+
+        If it is `ENDS_MAX`, further ones may have been skipped.
+        """
         ...
 
     def leave(self, fd: int) -> None:
@@ -130,11 +147,21 @@ class FastPath(Protocol):
         ...
 
     def accept(self, acceptor: object, fd: int, /) -> int | None:
-        """Accept clients up to the `acceptor`'s allowance. Return how many; None: no more wait."""
+        """Accept clients at the listening socket `fd`, as many as the `acceptor` allows.
+
+        Returns:
+            How many were accepted; None if the accept queue has become empty.
+        """
         ...
 
-    def begin(self, plan: object, fd: int, peer: bytes, ends: object = None, /) -> bool:
-        """Serve a new connection in C, by a listener's `opening_plan`; False: Python keeps it."""
+    def begin(self, plan: object, fd: int, peer: bytes, address_pair: object = None, /) -> bool:
+        """Serve the new connection `fd` in C; return False if Python has to keep it.
+
+        Args:
+            plan: the listener's `opening_plan`.
+            peer: the client's IP address, as text.
+            address_pair: the addresses from the client's PROXY header, if any.
+        """
         ...
 
     def connect(
@@ -143,26 +170,44 @@ class FastPath(Protocol):
         """Connect a client that arrived at the time `at` to a backend; see `listeners.tcp_plan`."""
         ...
 
-    def own_flow(self, plan: object, ends: object, client: bytes | None, state: object, /) -> None:
-        """Take over a UDP flow; `client` is None without a session key. See `udp_plan`."""
+    def own_flow(
+        self, plan: object, address_pair: object, client: bytes | None, state: object, /
+    ) -> None:
+        """Take over a UDP flow; see `udp_plan`.
+
+        Args:
+            address_pair: the packed addresses that identify the flow.
+            client: None if the flow has no session key.
+        """
         ...
 
     def relay(
         self,
         plan: object,
-        down: object,
-        up: object,
+        downstream: object,
+        upstream: object,
         key: object,
-        origin: object,
+        credentials: object,
         tally: object,
-        seen: int,
+        event_flags: int,
         /,
     ) -> None:
-        """Own a tunnel whose sockets are both watched for `READ`; see `tunnel.native_tunnels`."""
+        """Take over a tunnel whose sockets are both watched for `READ`.
+
+        See `tunnel.native_tunnels`.
+
+        Args:
+            downstream: the client's descriptor or TLS channel.
+            upstream: the backend's descriptor or TLS channel.
+            key: the session key, if any.
+            credentials: the client's credentials, for later access checks.
+            tally: the tunnel's `TunnelTally`, if any.
+            event_flags: flags for the bytes that were sent before the start; see `tunnel.opening`.
+        """
         ...
 
     def route_of(self, flow: NativeClient, /) -> tuple[Any, Any] | None:
-        """Return the backend and the decision of a UDP flow; None if it is no longer native."""
+        """Return a UDP flow's backend and routing decision; None if it is no longer native."""
         ...
 
     def client_fd_of(self, tunnel: NativeClient, /) -> int:
@@ -179,29 +224,35 @@ class FastPath(Protocol):
 
 
 class Reactor:
-    """Owns the epoll descriptor, the timer wheel, the scheduler and a pipe; `close` releases them.
+    """The epoll loop of a process.
+
+    It owns the epoll descriptor, the timer wheel, the scheduler and a pipe; `close` releases them.
 
     Attributes:
         batch: the number of the current batch; its events happened before it began.
         events: how many events the current batch had, for callbacks that run after them.
         now: trio's clock in seconds, read once for each batch.
         deadlines: the timer wheel.
-        scheduler: gives expensive work its turns.
+        scheduler: rations expensive work, such as TLS handshakes.
         pipe: moves bulk data from socket to socket.
-        on_next_event: called once, after the next event or time-out; periodic work can sleep until
-            then.
+        on_next_event: a callback that is called once, after the next event or time-out. It lets
+            periodic work sleep while the process is idle.
     """
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._handlers: dict[int, Handler] = {}
         self._changed: dict[int, int] = {}
-        """The events that each descriptor has been watched for since the batch began."""
+        """For each descriptor whose interest has changed during this batch, the events that it has
+        been watched for throughout. Only those are delivered."""
         self._unread_events = 0
+        """Under overload, how many more events must be handled before none is left that was ready
+        at `_unread_since`; see `_all_read_until`."""
         self._unread_since = self._read_until = -math.inf
         self._after_batch: list[Callable[[], None]] = []
         self._fast_path: FastPath | None = None
         self._asleep: trio.CancelScope | None = None
+        """The cancel scope of `_sleep` while the reactor waits in trio; otherwise None."""
         self._poll = DirectPoll(self._epoll, self._handlers)
         self.batch = 0
         self.events = 0
@@ -246,20 +297,23 @@ class Reactor:
 
     def __len__(self) -> int:
         """Return the number of registered descriptors."""
+        # Trio's own descriptor, which is registered during direct polling, does not count.
         return max(0, len(self._handlers) - self._poll.leads)
 
     def register(self, fd: int, handler: Handler, interest: int = READ) -> None:
-        """Call `handler`, in place of any earlier one, when `fd` is ready for `interest` or broken.
+        """Call `handler` when `fd` is ready for `interest`, or is broken.
+
+        This replaces any earlier handler of `fd`.
 
         Args:
             fd: the descriptor, which the caller still owns.
-            interest: `READ`, `WRITE` or both; 0 to learn only of breakage.
+            interest: `READ`, `WRITE` or both; 0 to learn only of errors and hang-ups (`BROKEN`).
         """
         if fd in self._handlers:
             self._epoll.modify(fd, _with_ends(interest))
         else:
             self._epoll.register(fd, _with_ends(interest))
-        self._changed[fd] = 0
+        self._changed[fd] = 0  # Any events of the current batch are older than this handler.
         self._handlers[fd] = handler
 
     def hand_over(self, fd: int, handler: Handler) -> None:
@@ -267,9 +321,9 @@ class Reactor:
         self._handlers[fd] = handler
 
     def watch(self, fd: int, interest: int) -> None:
-        """Change what events a registered descriptor is watched for; 0 leaves only breakage."""
+        """Change the events that a registered descriptor is watched for; 0 leaves `BROKEN`."""
         self._epoll.modify(fd, _with_ends(interest))
-        self._changed[fd] = self._changed.get(fd, -1) & (interest | BROKEN)
+        self._changed[fd] = self._changed.get(fd, -1) & (interest | BROKEN)  # -1: all events.
 
     def unregister(self, fd: int) -> None:
         """Forget a descriptor, before its socket is closed. Unknown ones are ignored."""
@@ -283,7 +337,7 @@ class Reactor:
         """Check the time-outs of `subject` at `at`, on the clock of `now`.
 
         Returns:
-            The tick, for `deadlines.forget`.
+            The bucket of the timer wheel (its tick), for `deadlines.forget`.
         """
         tick = self.deadlines.add(subject, at)
         if self._asleep is not None:
@@ -299,42 +353,43 @@ class Reactor:
     def call_after_batch(self, callback: Callable[[], None]) -> None:
         """Call `callback` once, after the events of this batch or the next.
 
-        If it raises, its owner is ended like that of a `Handler`.
+        If it raises, its owner is aborted like that of a `Handler`.
         """
         self._after_batch.append(callback)
         if self._asleep is not None:
             self._asleep.cancel()
 
-    def in_turns(self, subjects: Iterable[A], act: Callable[[A], None]) -> None:
-        """Call `act` with each of `subjects`: the first few at once, others in the `scheduler`.
+    def in_turns(self, subjects: Iterable[A], action: Callable[[A], None]) -> None:
+        """Call `action` for each of `subjects`, without stalling the process if there are many.
 
-        If `act` raises for a subject, that subject is aborted.
+        The first `ENDS_MAX` calls are made at once, the others by the `scheduler` after later
+        batches. If `action` raises for an object, that object is aborted.
         """
-        left = deque(subjects)
+        remaining = deque(subjects)
 
         def act_on_next() -> None:
-            subject = left.popleft()
+            subject = remaining.popleft()
             try:
-                act(subject)
+                action(subject)
             except Exception:
                 abort_after_bug(subject)
 
-        def take_turn() -> None:
+        def scheduled_step() -> None:
             act_on_next()
-            if left:
-                self.scheduler.enqueue(take_turn, Stage.BEGUN)
+            if remaining:
+                self.scheduler.enqueue(scheduled_step, Stage.BEGUN)
 
-        for _ in range(min(ENDS_MAX, len(left))):
+        for _ in range(min(ENDS_MAX, len(remaining))):
             act_on_next()
-        if left:
-            self.scheduler.enqueue(take_turn, Stage.BEGUN)
+        if remaining:
+            self.scheduler.enqueue(scheduled_step, Stage.BEGUN)
 
     def update_time(self) -> None:
         """Update `now`, for a task that has waited and continues with a connection."""
         self.now = trio.current_time()
 
     def close(self) -> None:
-        """Release its descriptors; registered sockets stay open."""
+        """Release the reactor's own descriptors; registered sockets stay open."""
         self._handlers.clear()
         self.scheduler.close()
         self._epoll.close()
@@ -349,52 +404,54 @@ class Reactor:
         yielded_at = -math.inf
         with self._poll as poll:
             # Trio has no work before this time, so the reactor may block in epoll until then.
-            free_until = poll.free_until(self.now)
+            trio_idle_until = poll.free_until(self.now)
             while not self._epoll.closed:
-                handled = self._serve(free_until)
-                free_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
-                is_busy = handled >= BUSY_EVENTS_MIN or self._after_batch
+                handled_count = self._serve(trio_idle_until)
+                trio_idle_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
+                is_busy = handled_count >= BUSY_EVENTS_MIN or self._after_batch
                 if is_busy and self.now < yielded_at + YIELD_S_MAX:
-                    # More work is likely to be ready, and the tasks have only just had a turn.
+                    # More work is likely to be ready, and the tasks have only just run.
                     continue
-                is_crowded = handled >= CROWDED_EVENTS_MIN or self._were_alarms_slow
-                if is_crowded or (not self.scheduler.is_idle and self.now >= free_until):
+                is_batch_long = handled_count >= CROWDED_EVENTS_MIN or self._were_alarms_slow
+                if is_batch_long or (not self.scheduler.is_idle and self.now >= trio_idle_until):
                     # Many events, slow alarms or scheduled work make batches long. With only one
                     # step after each batch, the tasks would starve.
                     await self._let_tasks_run(poll)
-                elif self.now < free_until:
+                elif self.now < trio_idle_until:
                     # Trio has no work, so a pass of its loop would be wasted.
                     continue
                 elif poll.may_lead:
-                    # No reactor leads yet, and leading is cheaper than sleeping in trio.
+                    # No reactor polls directly yet, and that is cheaper than sleeping in trio.
                     await poll.lead()
-                elif handled or poll.leads:
+                elif handled_count or poll.leads:
                     # Give trio one pass, but do not sleep there: more events may be ready, and a
-                    # reactor that leads does its waiting in `_serve`.
+                    # reactor that polls directly does its waiting in `_serve`.
                     await poll.checkpoint()
                 else:
-                    # The reactor is idle and cannot lead, so trio has to wake it.
+                    # The reactor is idle and cannot poll directly, so trio has to wake it.
                     await self._sleep()
                 yielded_at = self.now
-                free_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
+                trio_idle_until = min(poll.free_until(self.now), yielded_at + WAIT_S_MAX)
 
     async def _let_tasks_run(self, poll: DirectPoll) -> None:
         """Yield to trio once. After a long batch, let ready tasks run for up to as long."""
         began_at = trio.current_time()
         batch_s = began_at - self.now
-        tasks_s = SLOW_ALARMS_S if self._were_alarms_slow else TASKS_S_MAX
+        tasks_s_max = SLOW_ALARMS_S if self._were_alarms_slow else TASKS_S_MAX
         self._were_alarms_slow = False
         await poll.checkpoint()
         if batch_s > YIELD_S_MAX:
-            until = began_at + min(batch_s, tasks_s)
+            until = began_at + min(batch_s, tasks_s_max)
             while poll.ready_tasks and trio.current_time() < until:
                 await poll.checkpoint()
 
     def _serve(self, until: float) -> int:
         """Handle one batch, waiting for events until the time `until` at the latest.
 
+        Then run the time-outs and alarms that are due, and the callbacks of `call_after_batch`.
+
         Returns:
-            The number of its events and of the callbacks after them.
+            The number of events plus the number of those callbacks.
         """
         poll = self._poll
         if self._after_batch:
@@ -405,103 +462,111 @@ class Reactor:
                 # Wait here, because the C loop does not return for events that it handles itself.
                 self._epoll.poll(max(0.0, until - trio.current_time()), 1)
                 until = self.now
-        waits = until > self.now
+
+        may_block = until > self.now
         if self._fast_path is not None:
-            count = self._serve_by(self._fast_path, until)
-            ends = self._fast_path.ends
+            event_count = self._serve_by(self._fast_path, until)
+            hang_up_count = self._fast_path.ends
         else:
             self._changed.clear()
-            wait_s = max(0.0, until - trio.current_time()) if waits else 0
+            wait_s = max(0.0, until - trio.current_time()) if may_block else 0
             events = self._epoll.poll(wait_s, BATCH_EVENTS_MAX)
             self.batch += 1
             self.now = trio.current_time()
-            ends = self._handle(events)
-            count = len(events)
-        if waits and not count and self.now > until + OVERSLEPT_S:
+            hang_up_count = self._handle(events)
+            event_count = len(events)
+        if may_block and not event_count and self.now > until + OVERSLEPT_S:
             # The process may have been stopped. Read what has arrived before any time-out fires.
             return self._serve(-math.inf)
-        if self.on_next_event is not None and (count or self.now >= self.deadlines.next_at):
+
+        if self.on_next_event is not None and (event_count or self.now >= self.deadlines.next_at):
             callback = self.on_next_event
             self.on_next_event = None
             try:
                 callback()
             except Exception:
                 abort_callback_owner(callback)
+
         if self.now >= self.deadlines.next_at:
-            read_until = self._all_read_until(count, ends)
-            if read_until >= self.deadlines.next_at:
-                self.deadlines.expire(read_until)
+            handled_until = self._all_read_until(event_count, hang_up_count)
+            if handled_until >= self.deadlines.next_at:
+                self.deadlines.expire(handled_until)
+
         if poll.has_events:
-            count = max(0, count - 1)  # The event of trio's own descriptor is not a connection's.
-        self.events = count
+            # The event of trio's own descriptor is not a connection's.
+            event_count = max(0, event_count - 1)
+        self.events = event_count
         if self.now >= poll.alarms.next_at:
             self._were_alarms_slow = poll.alarms.ring_due(self.now) > SLOW_ALARMS_S
         if self._after_batch:
-            return count + self._call_after_batch()
-        return count
+            return event_count + self._call_after_batch()
+        return event_count
 
-    def _all_read_until(self, count: int, ends: int) -> float:
-        """Return the time before which all events were handled, as known after a batch.
+    def _all_read_until(self, event_count: int, hang_up_count: int) -> float:
+        """Return the time before which all events have been handled, as known after a batch.
 
-        A batch that is not full has left no event. If more are ready, the kernel reports each in
-        turn. So once as many events were handled as there are descriptors, nothing is left that was
-        ready at the start.
+        A batch that is not full leaves no event behind, so the result is now. If more events are
+        ready than fit into a batch, the kernel reports the descriptors round-robin. So once as many
+        events have been handled as there are descriptors, none is left that was ready when the
+        count began.
 
         Args:
-            count: the number of events in the batch.
-            ends: how many connections have ended among them.
+            event_count: the number of events in the batch.
+            hang_up_count: how many hang-ups the batch has handled.
         """
-        if count < BATCH_EVENTS_MAX and ends < ENDS_MAX:
+        if event_count < BATCH_EVENTS_MAX and hang_up_count < ENDS_MAX:
             self._unread_events = 0
             self._read_until = self.now
             return self._read_until
-        if self._unread_events <= 0:
+        if self._unread_events <= 0:  # Begin a new count.
             self._unread_events = len(self._handlers)
             self._unread_since = self.now
-        if ends == ENDS_MAX:
-            # Further ends were skipped, so `count` overstates what was handled.
+        if hang_up_count == ENDS_MAX:
+            # Further hang-ups may have been skipped, so `event_count` overstates what was handled.
+            # Count only the closed connections, each of which may have taken several events.
             self._unread_events -= ENDS_MAX // EVENTS_OF_END
         else:
-            self._unread_events -= count
+            self._unread_events -= event_count
         if self._unread_events <= 0:
             self._read_until = self._unread_since
         return self._read_until
 
     def _serve_by(self, fast_path: FastPath, until: float) -> int:
-        """Let the C loop handle a batch; if a handler raises, end its owner and continue."""
+        """Let the C loop handle a batch; if a handler raises, abort its owner and continue."""
         while True:
             try:
                 return fast_path.serve(until)
             except Exception:
                 assert fast_path.failed is not None
                 self._abort_after_bug(*fast_path.failed)
-                until = -math.inf
+                until = -math.inf  # Finish the interrupted batch without waiting for more events.
 
     def _handle(self, events: list[tuple[int, int]]) -> int:
-        """Call the handlers; return how many connections have ended, see `FastPath.ends`."""
+        """Call the handlers of a batch; return how many hang-ups were handled."""
         handlers = self._handlers
-        changed = self._changed
-        ends_left = ENDS_MAX
+        deliverable = self._changed
+        hang_ups_left = ENDS_MAX
         for fd, event in events:
             if event & ENDS:
-                if not ends_left:
+                if not hang_ups_left:
                     continue  # The kernel reports it again in a later batch.
-                ends_left -= 1
+                hang_ups_left -= 1
                 event = _without_end(event)
             handler = handlers.get(fd)
             if handler is None:
                 continue  # It was closed in this batch.
-            if fd in changed:
-                event &= changed[fd]
+            if fd in deliverable:
+                event &= deliverable[fd]
                 if not event:
-                    continue
+                    continue  # An earlier handler of this batch has changed what is watched.
             try:
                 handler(event)
             except Exception:
                 self._abort_after_bug(fd, handler)
-        return ENDS_MAX - ends_left
+        return ENDS_MAX - hang_ups_left
 
     def _call_after_batch(self) -> int:
+        """Call the callbacks that `call_after_batch` has queued; return their number."""
         callbacks = self._after_batch.copy()
         self._after_batch.clear()
         for callback in callbacks:

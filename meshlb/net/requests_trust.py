@@ -1,4 +1,4 @@
-"""Makes the library requests follow the same TLS policy and CAs as the rest of meshlb."""
+"""Makes the `requests` library use the same TLS policy and CAs as the rest of meshlb."""
 
 import ssl
 from pathlib import Path
@@ -12,10 +12,13 @@ from meshlb.config.certificates.tls_policy import restricted
 
 
 class PolicyAdapter(HTTPAdapter):
-    """Follows the machine's TLS policy, also with a proxy; the session chooses the CAs."""
+    """An adapter that follows the machine's TLS policy, also towards a proxy.
+
+    The `requests` session chooses the CAs to trust.
+    """
 
     def __init__(self) -> None:
-        """Raise a `ValueError` if no context can be made."""
+        """Create the TLS context; raise a `ValueError` if that fails."""
         self._context = self._new_context()
         self._proxy_context: ssl.SSLContext | None = None
         super().__init__()
@@ -23,16 +26,16 @@ class PolicyAdapter(HTTPAdapter):
     def _new_context(self) -> ssl.SSLContext:
         return restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
-    def init_poolmanager(self, *args: Any, **how: Any) -> None:
+    def init_poolmanager(self, *args: Any, **options: Any) -> None:
         """Set up direct connections; requests calls this."""
-        super().init_poolmanager(*args, ssl_context=self._context, **how)
+        super().init_poolmanager(*args, ssl_context=self._context, **options)
 
-    def proxy_manager_for(self, proxy: str, **how: Any) -> Any:
-        """Set up connections through a proxy, whose certificate may be from the system's CAs."""
+    def proxy_manager_for(self, proxy: str, **options: Any) -> Any:
+        """Set up connections through a proxy. For an HTTPS proxy, the system's CAs are trusted."""
         if proxy.lower().startswith("https") and proxy not in self.proxy_manager:
-            how["proxy_ssl_context"] = self._proxy_context = self._new_context()
+            options["proxy_ssl_context"] = self._proxy_context = self._new_context()
             self._proxy_context.load_default_certs()
-        return super().proxy_manager_for(proxy, ssl_context=self._context, **how)
+        return super().proxy_manager_for(proxy, ssl_context=self._context, **options)
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:
         """Pass the CA bundle explicitly; some versions of requests omit it for a custom context."""
@@ -45,7 +48,7 @@ class PolicyAdapter(HTTPAdapter):
 class TrustingAdapter(PolicyAdapter):
     """Trusts the CAs in a file, or else the system's, as all other connections of meshlb do.
 
-    By itself, requests would add those that it ships with, or that `REQUESTS_CA_BUNDLE` names.
+    By default, `requests` would add the CAs that it ships with, or those in `REQUESTS_CA_BUNDLE`.
     """
 
     def __init__(self, ca_file: Path | None) -> None:
@@ -59,7 +62,7 @@ class TrustingAdapter(PolicyAdapter):
     def build_connection_pool_key_attributes(
         self, request: Any, verify: Any, cert: Any = None
     ) -> Any:
-        """Ignore the file of CAs that the environment names."""
+        """Pass True for `verify`, to ignore a CA bundle that the environment names."""
         return super().build_connection_pool_key_attributes(request, True, cert)
 
     def cert_verify(self, conn: Any, url: str, verify: Any, cert: Any) -> None:

@@ -1,11 +1,13 @@
 """Rations expensive work, such as TLS handshakes, so that connected clients are still served.
 
 Suppose 10,000 clients connect at once. Doing all their handshakes first would stall every open
-connection. So such steps are queued, and the most advanced `Stage` goes first (decision 58).
+connection. So such steps are queued, and the most advanced `Stage` goes first (decision 58 in
+docs/adr/).
 
-A *round* of steps follows each batch of the reactor's events for as long as work is waiting. It is
-limited by time, because one signature may cost as much as a hundred connects. While nothing waits,
-work is done on the spot (`try_now`), so a node that keeps up pays only for reading a clock.
+The reactor handles epoll events in batches. For as long as work is queued, each batch is followed
+by a round of queued steps. A round is limited by time, because one signature may cost as much as a
+hundred connects. While nothing is queued, work is done at once (`try_now`), so a node that keeps up
+pays only for reading a clock.
 """
 
 import select
@@ -22,8 +24,9 @@ from meshlb.net.containment import abort_callback_owner, fatal
 
 ROUND_S_MIN: Final = 0.001
 ROUND_S_MAX: Final = 0.01
-"""A round may take as long as the batch before it, within these bounds. So neither connected nor
-new clients can keep the others out. A step that has begun is not interrupted."""
+"""A round of steps may take as long as the batch of events before it, within these bounds. So
+neither connected nor new clients can starve the others. A step that has begun is not interrupted.
+"""
 
 STEPS_MAX: Final = 16
 """The most steps in a round, since a cheap step may cause expensive events in the next batch."""
@@ -34,10 +37,13 @@ the response. Time spent on these events does not lengthen the next round. Other
 batches would lengthen each other, and connected clients wait for both."""
 
 PASSED_OVER_MAX: Final = 16
-"""After this many rounds without a turn, a stage gets one ahead of the more urgent ones."""
+"""A stage that has been skipped for this many rounds gets one step ahead of the more urgent stages.
+"""
 
 BEHIND_S: Final = 0.05
-"""The process is behind once work has been waiting without a break for this long."""
+"""The process counts as overloaded (`is_behind`) once work has been queued without a break for this
+long.
+"""
 
 HANG_UPS_MAX: Final = 128
 """The most disconnects of queued clients that are handled in a round."""
@@ -48,9 +54,10 @@ Step = Callable[[], None]
 
 
 class Stage(IntEnum):
-    """How far the work for a client has come. The further, the sooner it gets its turn.
+    """How far the work for a client has come. A lower number has the higher priority.
 
-    So the clients of a burst finish one after the other, instead of all finishing late.
+    Clients that have come further go first, so those of a burst finish one after the other, instead
+    of all finishing late.
     """
 
     BEGUN = 0
@@ -73,7 +80,7 @@ class Batches(Protocol):
 
 
 class Scheduler:
-    """The expensive work of one process; `close` releases its epoll descriptor.
+    """The queue of expensive work of one process; `close` releases its epoll descriptor.
 
     Attributes:
         is_idle: whether no work is waiting.
@@ -83,11 +90,16 @@ class Scheduler:
         self._reactor = reactor
         self._waiting: list[deque[Step]] = [deque() for _ in Stage]
         self._passed_over = [0 for _ in Stage]
+        """For each stage, the number of rounds in which it has waited since its last step."""
+
+        # The budget of `try_now`, and the reactor's batch to which it applies.
         self._batch = -1
         self._spent_s = 0.0
         self._steps_left = 0
+
         self._busy_since = 0.0
         self._events_to_come = 0
+        """How many events are still expected from the first steps of new clients."""
         self._hang_ups = select.epoll()
         self._on_hang_up: dict[int, Callable[[int], None]] = {}
         self.is_idle = True
@@ -115,7 +127,8 @@ class Scheduler:
         elif self._spent_s >= ROUND_S_MIN or self._steps_left <= 0:
             return False
         if not self.is_idle and any(self._waiting[: stage + 1]):
-            return False
+            return False  # Steps of the same or a higher priority are queued.
+
         self._steps_left -= 1
         began_at = perf_counter()
         try:
@@ -127,7 +140,7 @@ class Scheduler:
     def enqueue(self, step: Step, stage: Stage) -> None:
         """Call `step` in a later round, after the earlier steps of its stage.
 
-        Each connection has at most one step here, so the limits on connections apply.
+        Each connection has at most one step here, so the limit on connections bounds the queue.
         """
         self._waiting[stage].append(step)
         if self.is_idle:
@@ -135,9 +148,9 @@ class Scheduler:
             self.is_idle, self._busy_since = False, trio.current_time()
 
     async def run(self, work: Callable[[], T], stage: Stage) -> T:
-        """Call `work` in its turn, and return its result; it is not called after a cancellation.
+        """Call `work` now or in a later round, and return its result.
 
-        The time-outs of `own_time` do not count the wait.
+        It is not called after a cancellation. The time-outs of `own_time` do not count the wait.
         """
         call = _Call(work)
         if not self.try_now(call.step, stage):
@@ -147,14 +160,15 @@ class Scheduler:
         return cast("T", call.result())
 
     async def wait_turn(self, stage: Stage) -> None:
-        """Wait for a turn in `stage`; the calling task then does the work itself."""
+        """Wait in the queue of `stage` like a step; the calling task then does the work itself."""
         await self.run(lambda: None, stage)
 
     def watch_hang_up(self, fd: int, handler: Callable[[int], None]) -> None:
-        """Call `handler` in a round once the peer has closed `fd`, which waits outside the reactor.
+        """Call `handler` in a round once the peer has closed `fd`.
 
-        The reactor would take thousands of batches for a crowd that leaves. `handler` gets the
-        event mask, and has to call `forget_hang_up`.
+        This is for queued clients, whose sockets wait outside the reactor: it handles only a few
+        hang-ups in each batch, and would take thousands of batches if very many clients left.
+        `handler` gets the event mask, and has to call `forget_hang_up`.
         """
         self._hang_ups.register(fd, select.EPOLLRDHUP)
         self._on_hang_up[fd] = handler
@@ -173,34 +187,48 @@ class Scheduler:
 
     @fatal("the reactor")
     def _run_round(self) -> None:
-        events = self._reactor.events
-        caused = min(events, self._events_to_come)
-        self._events_to_come = min(self._events_to_come - caused, EVENTS_OF_NEW * STEPS_MAX)
-        batch_s = (trio.current_time() - self._reactor.now) * (1 - caused / max(events, 1))
+        """Run queued steps for about as long as the preceding batch of events took."""
+        # The share of the batch that our own steps have caused is left out; see `EVENTS_OF_NEW`.
+        event_count = self._reactor.events
+        own_event_count = min(event_count, self._events_to_come)
+        self._events_to_come = min(
+            self._events_to_come - own_event_count, EVENTS_OF_NEW * STEPS_MAX
+        )
+        other_events_share = 1 - own_event_count / max(event_count, 1)
+        batch_s = (trio.current_time() - self._reactor.now) * other_events_share
+
         if self._on_hang_up:
             self._handle_hang_ups()
+
         until = perf_counter() + min(max(batch_s, ROUND_S_MIN), ROUND_S_MAX)
         for stage, steps in enumerate(self._waiting):
-            self._passed_over[stage] += bool(steps)
+            if steps:
+                self._passed_over[stage] += 1
         for _ in range(STEPS_MAX):
             if not self._take_step() or perf_counter() >= until:
                 break
+
         if any(self._waiting):
             self._reactor.call_after_batch(self._run_round)
         else:
             self.is_idle = True
 
     def _take_step(self) -> bool:
-        """Call the step whose turn it is; return False if there is none."""
-        chosen = None
+        """Call the next queued step; return False if there is none.
+
+        The step is from the most urgent stage, unless another stage has been skipped too often.
+        """
+        chosen_stage = None
         for stage, steps in enumerate(self._waiting):
-            if steps and (chosen is None or self._passed_over[stage] > PASSED_OVER_MAX):
-                chosen = stage
-        if chosen is None:
+            if steps and (chosen_stage is None or self._passed_over[stage] > PASSED_OVER_MAX):
+                chosen_stage = stage
+        if chosen_stage is None:
             return False
-        self._passed_over[chosen] = 0
-        self._events_to_come += EVENTS_OF_NEW * (chosen == Stage.NEW)
-        step = self._waiting[chosen].popleft()
+
+        self._passed_over[chosen_stage] = 0
+        if chosen_stage == Stage.NEW:
+            self._events_to_come += EVENTS_OF_NEW
+        step = self._waiting[chosen_stage].popleft()
         try:
             step()
         except Exception:
@@ -219,7 +247,7 @@ class Scheduler:
 
 
 class _Call:
-    """The work of a task, and its outcome."""
+    """A function that a task has given to `Scheduler.run`, and its result or exception."""
 
     __slots__ = ("_error", "_value", "_waiter", "_work")
 
@@ -253,4 +281,4 @@ class _Call:
         try:
             raise self._error
         finally:
-            self._error = None  # Its traceback refers to this object.
+            self._error = None  # Break the reference cycle: the traceback refers to this object.

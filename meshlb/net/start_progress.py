@@ -1,11 +1,11 @@
-"""Tells a start that is slow from one that hangs, and asks systemd to wait for the former.
+"""Distinguishes a slow start-up from one that hangs, and asks systemd to wait for a slow one.
 
 A start takes a second or two, but minutes on a machine that boots with little CPU or a slow disk.
-If it is killed for that, the next one begins from nothing and is no faster.
+If the process is killed for that, the next start begins from nothing and is no faster.
 
-Starting means loading: modules, certificates, stores. So a start *advances* while the process and
-its children take more memory than ever before, or fetch pages from the disk. CPU time would be no
-sign of that, because an endless loop and a polling wait use it too.
+Starting means loading: modules, certificates, stores. So a start counts as making progress while
+the process and its children take more memory than ever before, or fetch pages from the disk. CPU
+time would be no sign of progress, because an endless loop and a polling wait use it too.
 
 This runs before the rest of the program is imported, so it imports only the standard library.
 """
@@ -23,13 +23,15 @@ NOTIFY_SOCKET: Final = "NOTIFY_SOCKET"
 CHECK_EVERY_S: Final = 20.0
 
 STALL_S_MAX: Final = 90.0
-"""How long systemd is asked to wait after each advance; this is its default for a whole start."""
+"""How long systemd is asked to wait after each sign of progress; this is its default for a whole
+start.
+"""
 
 START_S_MAX: Final = 3_600.0
-"""The time after which nothing counts as an advance, as a process that hangs may leak or thrash."""
+"""The time after which nothing counts as progress, as a process that hangs may leak or thrash."""
 
 GROWTH_BYTES_MIN: Final = 1 << 20
-"""The growth that counts as an advance: a fiftieth of what the program's modules take."""
+"""The growth in memory that counts as progress: a fiftieth of what the program's modules take."""
 
 _has_ended: Final = threading.Event()
 
@@ -43,10 +45,10 @@ class StartProgress:
         self._memory_bytes = self._disk_reads = 0
 
     def has_advanced(self) -> bool:
-        """Return whether it has advanced since the previous call, or else since it was started."""
-        loaded = list(_loaded_by_family(self.pid))
-        memory_bytes = sum(each for each, _ in loaded)
-        disk_reads = sum(each for _, each in loaded)
+        """Return whether there has been progress since the previous call, or since the start."""
+        usage = list(_loaded_by_family(self.pid))
+        memory_bytes = sum(memory for memory, _ in usage)
+        disk_reads = sum(reads for _, reads in usage)
         if memory_bytes < self._memory_bytes + GROWTH_BYTES_MIN and disk_reads <= self._disk_reads:
             return False
         self._memory_bytes = max(self._memory_bytes, memory_bytes)
@@ -55,18 +57,27 @@ class StartProgress:
 
 
 def _loaded_by_family(pid: int) -> Iterator[tuple[int, int]]:
-    """Yield (anonymous memory, major faults plus bytes read) for a process and each child."""
-    with suppress(OSError):  # Without /proc, nothing advances.
-        for each in filter(str.isdigit, os.listdir("/proc")):
+    """Yield the memory and the disk reads of the process `pid`, and of each of its children.
+
+    The memory is the resident anonymous memory in bytes. The disk reads are the major page faults
+    plus the bytes read: a sum without a unit, of which only the growth matters.
+    """
+    with suppress(OSError):  # Without /proc, no progress is seen.
+        for candidate_pid in filter(str.isdigit, os.listdir("/proc")):
             with suppress(OSError, ValueError, IndexError):  # It has ended meanwhile.
-                with open(f"/proc/{each}/stat", "rb") as file:
+                with open(f"/proc/{candidate_pid}/stat", "rb") as file:
                     fields = file.read().rpartition(b")")[2].split()
-                parent, faults, faults_of_reaped = int(fields[1]), int(fields[9]), int(fields[10])
-                if pid in (int(each), parent):
-                    with open(f"/proc/{each}/statm", "rb") as file:
-                        resident, of_files = map(int, file.read().split()[1:3])
-                    size_bytes = (resident - of_files) * os.sysconf("SC_PAGE_SIZE")
-                    yield size_bytes, faults + faults_of_reaped + _read_bytes(each)
+                # These are ppid, majflt and cmajflt; see proc(5).
+                parent_pid, faults, faults_of_reaped = (
+                    int(fields[1]),
+                    int(fields[9]),
+                    int(fields[10]),
+                )
+                if pid in (int(candidate_pid), parent_pid):
+                    with open(f"/proc/{candidate_pid}/statm", "rb") as file:
+                        resident_pages, file_pages = map(int, file.read().split()[1:3])
+                    size_bytes = (resident_pages - file_pages) * os.sysconf("SC_PAGE_SIZE")
+                    yield size_bytes, faults + faults_of_reaped + _read_bytes(candidate_pid)
 
 
 def _read_bytes(pid: str) -> int:
@@ -77,7 +88,7 @@ def _read_bytes(pid: str) -> int:
 
 
 def begin_extending() -> None:
-    """Extend the supervisor's start timeout while this process advances, until `end_extending`."""
+    """Keep extending systemd's start time-out while there is progress, until `end_extending`."""
     if has_supervisor():
         with suppress(RuntimeError):  # No thread can be started right now.
             threading.Thread(target=_extend, name="start progress", daemon=True).start()
@@ -98,22 +109,23 @@ def _extend() -> None:
     while not _has_ended.wait(CHECK_EVERY_S):
         if progress.has_advanced() and not _has_ended.is_set():
             with suppress(OSError), connect_to_supervisor() as sock:
-                sock.settimeout(STALL_S_MAX)  # Its queue may be full while the machine boots.
+                sock.settimeout(STALL_S_MAX)  # Systemd's queue may be full while the machine boots.
                 sock.send(b"EXTEND_TIMEOUT_USEC=%d" % (STALL_S_MAX * 1_000_000))
 
 
 def has_supervisor() -> bool:
-    """Return whether a supervisor expects messages."""
+    """Return whether a supervisor, such as systemd, expects the messages of sd_notify(3)."""
     return os.environ.get(NOTIFY_SOCKET, "")[:1] in ("/", "@")
 
 
 def connect_to_supervisor() -> socket.socket:
     """Return a non-blocking socket for the messages of sd_notify(3); may raise `OSError`."""
-    place = os.environ[NOTIFY_SOCKET]
+    address = os.environ[NOTIFY_SOCKET]
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
     sock.setblocking(False)
     try:
-        sock.connect("\0" + place[1:] if place[0] == "@" else place)
+        # A leading "@" stands for the abstract namespace of Unix sockets.
+        sock.connect("\0" + address[1:] if address[0] == "@" else address)
     except OSError:
         sock.close()
         raise

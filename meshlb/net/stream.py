@@ -1,11 +1,12 @@
-"""One end of a connection in the reactor: a non-blocking socket, a backlog, back-pressure.
+"""One end of a connection in the reactor: a non-blocking socket with a write buffer.
 
-The backlog holds the bytes that the kernel did not take. Code that feeds a stream stops reading its
-own source while the backlog is not empty, so the backlog stays below one read plus one head. A
-`ReactorStream` knows neither HTTP nor what is at its other end.
+The write buffer, called the backlog, holds the bytes that the kernel has not accepted yet. Code
+that feeds a stream stops reading its own source while the backlog is not empty. That back-pressure
+keeps the backlog below one read plus one HTTP head. A `ReactorStream` knows neither HTTP nor what
+is at its other end.
 
 The base class also has the hooks by which a node manages any client: `drain` and `cut` when it
-stops, and `park` and `detach` in an upgrade. A detached stream ends with `abandon` if the new
+stops, and `park` and `detach` in a hot upgrade. A detached stream ends with `abandon` if the new
 process has taken its socket, and resumes with `attach` if not.
 """
 
@@ -27,19 +28,22 @@ from meshlb.net.sockets.tcp import (
 )
 
 HUNG_UP: Final = select.EPOLLRDHUP
-"""The event for the end of the peer's stream, for streams that are not read."""
+"""The event for the peer's FIN. Streams watch for it while they are not being read."""
 
 READ_BYTES: Final = 65_536
 """The most that one `recv` takes, and so the most that one event moves."""
 
 FEW_BYTES: Final = 4_096
-"""The most that is moved at once where each byte is expensive, so that the next event need not wait
-long."""
+"""The most that one `recv` takes of data that is expensive to parse, so that the next event need
+not wait long.
+"""
 
 IDLE_IN_MOVE_S: Final = 0.3
-"""How long a silent client that awaits no answer may delay the move of its address.
+"""How long a silent client that awaits no response may delay the move of a floating address to
+another node.
 
-A connection pool logs in and then falls silent, and all new clients wait for as long as this does.
+A connection pool logs in and then falls silent. All new clients of the address wait for as long as
+the move does.
 """
 
 
@@ -61,7 +65,7 @@ class SocketChannel(Protocol):
         ...
 
     def send(self, chunk: bytes | bytearray | memoryview, /) -> int:
-        """Return how many bytes of `chunk` were taken; at least one."""
+        """Send the beginning of `chunk`; return how many bytes were accepted, at least one."""
         ...
 
     def shutdown(self, how: int, /) -> None:
@@ -78,7 +82,7 @@ class SocketChannel(Protocol):
 
 
 def close_in_turns(streams: "Sequence[ReactorStream]") -> None:
-    """Close streams of one reactor: the first few at once, others after later batches."""
+    """Close streams of one reactor: the first few at once, the others after later batches."""
     if streams:
         streams[0]._reactor.in_turns(streams, lambda stream: stream.close())
 
@@ -90,9 +94,11 @@ class ReactorStream:
     another way, and the other `on_…` methods that they need.
 
     Attributes:
-        backlog: bytes accepted by `send` that the kernel has not taken yet; if empty but not None,
-            only the end of the stream is still to be sent.
-        progress_at: monotonic seconds of the last byte read or written.
+        backlog: bytes accepted by `send` that the kernel has not taken yet; None if there are none.
+            If it is empty but not None, only the TLS close_notify is still to be sent.
+        closed: whether the socket has been closed, detached, or passed to another owner.
+        muted: whether the socket is out of the reactor for the time being; see `mute`.
+        progress_at: when the last byte was read or written, in monotonic seconds.
     """
 
     _sock: SocketChannel
@@ -101,6 +107,7 @@ class ReactorStream:
     backlog: bytearray | None
     progress_at: float
     _tick: int
+    """The bucket of the timer wheel in which the next check of time-outs is; 0 for none."""
 
     __slots__ = (
         "_acked_bytes",
@@ -158,7 +165,7 @@ class ReactorStream:
         self.on_event(event)
 
     def on_hung_up(self) -> None:
-        """Handle the end of a peer's stream that is not read; called if `HUNG_UP` is watched."""
+        """Handle the peer's FIN on a stream that is not read, but is watched for `HUNG_UP`."""
 
     def on_drained(self) -> None:
         """Handle the backlog having become empty: the source may be read again."""
@@ -168,15 +175,22 @@ class ReactorStream:
         self.abort()
 
     def check_deadline(self, now: float) -> float | None:
-        """Act on time-outs; see `Deadlines`."""
+        """Act on time-outs that have passed; return when to check again, or None for never."""
         return None
 
     def check_at(self, at: float) -> None:
-        """Check the time-outs also at `at`, unless the stream has closed or been taken over."""
+        """Schedule a check of the time-outs at `at`, in addition to any other.
+
+        Closing the stream or passing on its socket cancels the check that was scheduled last.
+        """
         self._tick = self._reactor.schedule(self, at)
 
     def check_by(self, at: float) -> None:
-        """Bring the next check forward to `at`, for a stream that uses `cancel_check`."""
+        """Make sure that the time-outs are checked by `at`, moving a later check forward.
+
+        This is for streams whose `check_deadline` calls `cancel_check`.
+        """
+        # A tick is the end of its bucket, so this compares `at` with the bucket's beginning.
         if not self._tick or (self._tick - 1) * TICK_S > at:
             self.cancel_check()
             self.check_at(at)
@@ -192,7 +206,7 @@ class ReactorStream:
         return self.on_event
 
     def open(self, interest: int = READ) -> None:
-        """Join the reactor."""
+        """Register the socket with the reactor, for the events in `interest`."""
         self._interest = interest
         self._reactor.register(self.fd, self.handler, interest)
 
@@ -201,19 +215,20 @@ class ReactorStream:
         self._interest = other._interest
         self.backlog = other.backlog
         other.spend()
-        self.fd = other.fd  # This number is the reactor's key.
+        self.fd = other.fd  # The reactor knows the socket by this number.
         self._reactor.hand_over(self.fd, self.handler)
 
     def spend(self) -> None:
-        """Retire ("spend") this object, leaving the open, registered socket to a successor."""
+        """Mark this object as closed, but leave its socket open and registered for a successor."""
         self.closed = True
         self._reactor.deadlines.forget(self, self._tick)
 
     @property
     def suits_c(self) -> bool:
-        """Whether the C code could own the socket now."""
-        is_usable = self.is_plain or getattr(self._sock, "records", None) is not None
-        return is_usable and self.backlog is None and not (self.closed or self.muted)
+        """Whether the C fast path could take over the socket now."""
+        # C can use a TLS channel only if that has a `RecordLayer`.
+        is_supported = self.is_plain or getattr(self._sock, "records", None) is not None
+        return is_supported and self.backlog is None and not (self.closed or self.muted)
 
     def leave_to_c(self, interest: int = READ) -> socket.socket | int:
         """Give the socket to the C fast path; return its TLS channel, or else its descriptor."""
@@ -222,7 +237,7 @@ class ReactorStream:
         return self.sock.detach() if self.is_plain else self.sock
 
     def watch_reading(self, wanted: bool) -> None:
-        """Start or stop reading this stream; costs nothing without a change. Ends `mute`."""
+        """Start or stop reading this stream, and end `mute`; costs nothing without a change."""
         interest = self._interest | READ if wanted else self._interest & ~READ
         if interest != self._interest:
             self._watch(interest)
@@ -243,7 +258,7 @@ class ReactorStream:
             self._reactor.register(self.fd, self.handler, interest)
 
     def send(self, chunk: bytes) -> bool:
-        """Write `chunk` and buffer any rest. Return False if there is a backlog or an error."""
+        """Write `chunk`, and buffer any rest. Return False if there is a backlog or an error."""
         if self.backlog:
             self.backlog += chunk
             return False
@@ -260,7 +275,8 @@ class ReactorStream:
         return False
 
     def _on_write_error(self, error: OSError) -> None:
-        if error.errno in OUT_OF_RESOURCES:  # The connection lives on, so no read shows the loss.
+        if error.errno in OUT_OF_RESOURCES:
+            # The connection itself is intact, so no later read would show that bytes were lost.
             self._reactor.call_after_batch(lambda: None if self.closed else self.abort())
         self.on_broken()
 
@@ -277,10 +293,10 @@ class ReactorStream:
     def flush(self) -> None:
         """Send the backlog, as the socket is writable again."""
         if not self.backlog:
-            owes_end = self.backlog is not None
+            is_shutdown_pending = self.backlog is not None
             self.backlog = None
             self._watch_writing(False)
-            if owes_end:
+            if is_shutdown_pending:
                 self.on_drained()
             return
         try:
@@ -300,7 +316,7 @@ class ReactorStream:
 
     @property
     def is_plain(self) -> bool:
-        """Whether this process neither encrypts nor decrypts the bytes."""
+        """Whether the socket is a plain one, without TLS in this process."""
         return type(self._sock) is socket.socket
 
     @property
@@ -311,14 +327,14 @@ class ReactorStream:
 
     @property
     def owed_bytes(self) -> int:
-        """How many bytes the peer has yet to acknowledge; the kernel may have taken all of them."""
+        """The bytes that the peer has yet to acknowledge, in the backlog and in the kernel."""
         return len(self.backlog or b"") + unacked_bytes(self.sock)
 
     def look_at_delivery(self) -> None:
         """Count as progress whatever the peer has acknowledged since the last call.
 
-        While there is a backlog, the kernel reports the socket as writable only once a third of its
-        buffer is free, and with a slow reader that may take longer than a time-out.
+        Writes alone do not show the progress of a slow reader. The kernel reports the socket as
+        writable only once a third of its buffer is free, which may take longer than a time-out.
         """
         self.progress_at = max(self.progress_at, self.latest_delivery())
 
@@ -334,11 +350,11 @@ class ReactorStream:
         return self._reactor.now - stalled_s(self.sock)
 
     def mute(self) -> None:
-        """Receive no more events, not even breakage, until this stream is to be read again.
+        """Receive no more events, not even errors, until this stream is to be read again.
 
-        A socket that was reset, or has sent and received its FIN, reports that for ever. It is
-        muted while its last bytes wait until the other end has taken those before them, or while
-        the other end still has bytes to deliver.
+        Epoll reports a socket for ever once it has been reset, or has both sent and received a FIN.
+        So such a socket is muted while it has to stay open: while its last bytes wait for the other
+        side of the proxy to take the earlier ones, or while that side still has bytes to deliver.
         """
         if not self.muted:
             self.muted = True
@@ -348,8 +364,8 @@ class ReactorStream:
         """Send a FIN; the caller has made sure that the backlog is empty.
 
         Returns:
-            False if TLS cannot send its close_notify yet; `on_drained` is called once there is
-            room.
+            False if TLS cannot send its close_notify yet; `on_drained` is then called once the
+            socket is writable.
         """
         try:
             self._sock.shutdown(socket.SHUT_WR)
@@ -366,10 +382,13 @@ class ReactorStream:
         return False
 
     def drain(self) -> None:
-        """Close now if nothing is in progress, as the node is leaving."""
+        """Close now if nothing is in progress, because the node is shutting down."""
 
     def drain_for_move(self) -> None:
-        """Like `drain`, as the local address is about to move; the caller repeats this."""
+        """Like `drain`, but because the floating address is about to move to another node.
+
+        The caller repeats this call.
+        """
         if not self.closed:
             self.drain()
 
@@ -395,7 +414,7 @@ class ReactorStream:
         """Undo `park`, as this process keeps the connection."""
 
     def cut(self) -> None:
-        """End now, as the node stops; if something is in progress, it fails."""
+        """Close now, because the node is stopping; anything that is in progress fails."""
         self.abort()
 
     def close(self) -> None:
@@ -406,7 +425,7 @@ class ReactorStream:
             self._sock.close()
 
     def abort(self) -> None:
-        """Close with a reset, so that the other end sees a broken transfer, not an end."""
+        """Close with a reset, so that the peer sees a broken transfer instead of a normal end."""
         if not self.closed:
             self.reset_on_close()
             self.close()

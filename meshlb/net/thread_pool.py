@@ -37,12 +37,13 @@ class JobThreadPool:
         self._waiting: dict[Callable[[Any], None], Callable[[], object]] = {}
         """The jobs that have no thread yet, by their callbacks, oldest first."""
 
-    def submit(self, job: Callable[[], T], take: Callable[[T | Exception], None]) -> None:
-        """Run `job`; the reactor calls `take` with what it returns or raises.
+    def submit(self, job: Callable[[], T], on_result: Callable[[T | Exception], None]) -> None:
+        """Run `job` in a thread; the reactor calls `on_result` with what it returns or raises.
 
-        `take` identifies the job. If it raises, its owner is ended like that of a `Handler`.
+        The callback also identifies the job, for `withdraw`. If the callback raises, the object
+        that it is a method of is aborted.
         """
-        self._waiting[take] = job
+        self._waiting[on_result] = job
         while self._idle and self._waiting:
             self._give_next_job(self._idle.pop())
         if self._waiting and self._thread_count < self._threads_max:
@@ -52,16 +53,21 @@ class JobThreadPool:
             except RuntimeError:  # The nursery has ended.
                 self._waiting.clear()
 
-    def withdraw(self, take: Callable[[Any], None]) -> bool:
-        """Drop the job of `take` if it has not begun; return whether it was dropped."""
-        return self._waiting.pop(take, None) is not None
+    def withdraw(self, on_result: Callable[[Any], None]) -> bool:
+        """Drop the job with this callback if it has not begun; return whether it was dropped."""
+        return self._waiting.pop(on_result, None) is not None
 
     def _has_descriptors(self) -> bool:
-        """Return whether a thread may start; only a lone one may use reserved descriptors."""
-        with socket.socket(socket.AF_UNIX) as newest:
-            return self._thread_count == 1 or newest.fileno() < left_to_requests()
+        """Return whether there are enough descriptors for another thread.
+
+        Only the pool's first thread may use the descriptors that the process keeps in reserve.
+        """
+        # The kernel gives out the lowest free number, which shows how many are in use.
+        with socket.socket(socket.AF_UNIX) as probe:
+            return self._thread_count == 1 or probe.fileno() < left_to_requests()
 
     async def _add_thread(self) -> None:
+        """Run one thread until it is idle, and again for as long as jobs are waiting."""
         try:
             while self._waiting:
                 try:
@@ -74,7 +80,7 @@ class JobThreadPool:
             self._thread_count -= 1
 
     async def _run_until_idle(self, thread: JobThread[object]) -> None:
-        # The thread gets real jobs only once an empty one has shown that it could start.
+        # The thread gets real jobs only once an empty job has shown that it could start.
         thread.submit(lambda: None, lambda _: self._give_next_job(thread))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(thread.run)
@@ -84,24 +90,29 @@ class JobThreadPool:
                     if thread in self._idle:
                         thread.is_ending = True
             finally:
-                self._idle = [each for each in self._idle if each is not thread]
+                self._idle = [
+                    idle_thread for idle_thread in self._idle if idle_thread is not thread
+                ]
             nursery.cancel_scope.cancel()
 
     def _give_next_job(self, thread: JobThread[object]) -> None:
+        """Give `thread` the oldest waiting job, or mark it as idle if there is none."""
         if thread.is_ending:
             return
-        if (take := next(iter(self._waiting), None)) is None:
+        if (on_result := next(iter(self._waiting), None)) is None:
             self._idle.append(thread)
         else:
-            job = partial(_result_or_error, self._waiting.pop(take))
-            thread.submit(job, partial(self._deliver, thread, take))
+            job = partial(_result_or_error, self._waiting.pop(on_result))
+            thread.submit(job, partial(self._deliver, thread, on_result))
 
-    def _deliver(self, thread: JobThread[object], take: Callable[[T], None], result: T) -> None:
+    def _deliver(
+        self, thread: JobThread[object], on_result: Callable[[T], None], result: T
+    ) -> None:
         self._give_next_job(thread)
         try:
-            take(result)
+            on_result(result)
         except Exception:
-            abort_callback_owner(take)
+            abort_callback_owner(on_result)
 
 
 def _result_or_error(job: Callable[[], T]) -> T | Exception:

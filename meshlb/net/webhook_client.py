@@ -1,6 +1,7 @@
 """Sends one notification by webhook or mail. Errors never contain the URL, which is a secret.
 
-Every call blocks, so it belongs in a thread. Loads many modules: import it where it is needed.
+Every call blocks, so it belongs in a thread. This module loads many others, so import it only where
+it is needed.
 """
 
 import re
@@ -24,15 +25,19 @@ TIMEOUT_S: Final = 5.0
 """How long the receiver may take to accept the connection, and with HTTP to send anything."""
 
 AUTHORIZATION: Final = r"(?:Bearer|Basic) [!-~]{1,8192}"
-"""The scheme is required, so that a pushed configuration cannot send another file of the node."""
+"""The pattern for the content of `authorization_file`. The scheme is required, so that a
+configuration pushed to the cluster cannot make a node send some other file.
+"""
 
 
 def post(
     settings: WebhookSettings, body: object, text: str = "", only: tuple[str, ...] = ()
 ) -> PostFailure | None:
-    """Post `body` as JSON, or mail `text`; without a body, only check the settings' files.
+    """Post `body` as JSON, or mail `text`; return why that has failed, or None.
 
-    With `only`, nobody but these recipients of mail gets the message.
+    Args:
+        body: if None, nothing is sent, and only the files named in `settings` are checked.
+        only: if not empty, the mail goes to these recipients only, and no webhook is called.
     """
     headers = {}
     try:
@@ -44,9 +49,10 @@ def post(
         if file := settings.authorization_file:
             headers["Authorization"] = _read(file, AUTHORIZATION, "`Bearer …` or `Basic …`")
         if settings.ca_file:
-            trusting(settings.ca_file)
+            trusting(settings.ca_file)  # This only checks that the file can be used.
     except ValueError as error:
         return PostFailure(str(error))
+
     if body is None:
         return None
     if url.startswith("smtp"):
@@ -67,7 +73,7 @@ def _url(settings: WebhookSettings) -> str:
 
 
 def ping(settings: WebhookSettings) -> PostFailure | None:
-    """Request `heartbeat_url`, which does not get the receiver's authorization."""
+    """Request `heartbeat_url`, without the receiver's credentials; return any failure."""
     return _request(settings, "GET", str(settings.heartbeat_url), {}, None)
 
 
@@ -82,10 +88,12 @@ def _mail(
             url, text, only, proxy=settings.proxy, tls=tls, timeout_s=TIMEOUT_S
         )
     except mail_client.MailError as error:
-        return PostFailure(str(error), error.is_about_content)
+        return PostFailure(str(error), is_rejected=error.is_about_content)
     except (OSError, ValueError) as error:
         return _unreachable(settings, error)
+
     reason = f"the relay refuses {len(refused)} of the recipients; check `to`"
+    # An SMTP reply of 4xx is a temporary refusal.
     deferred = tuple(name for name, code in refused.items() if code // 100 == 4)
     return PostFailure(reason, is_partial=True, deferred=deferred) if refused else None
 
@@ -99,7 +107,7 @@ def _request(
         with requests.Session() as session:
             session.trust_env = False  # It would send passwords from ~/.netrc.
             session.proxies = {"all": settings.proxy} if settings.proxy else {}
-            if any(each.startswith("https") for each in (url, settings.proxy or "")):
+            if any(target.startswith("https") for target in (url, settings.proxy or "")):
                 adapter = TrustingAdapter(settings.ca_file)
                 session.mount("https://", adapter)
                 session.mount("http://", adapter)
@@ -111,22 +119,32 @@ def _request(
                 status = response.status_code
     except (OSError, ValueError) as error:
         return _unreachable(settings, error)
+
     if status // 100 == 2:
         return None
     hint = "; check `webhook.format`" if body and status in (400, 422) else ""
     reason = f"the response has status {status}{hint}"
-    return PostFailure(reason, status in (400, 413, 422), pause_s=_pause_s(response.headers))
+    is_content_rejected = status in (400, 413, 422)
+    return PostFailure(reason, is_content_rejected, pause_s=_pause_s(response.headers))
 
 
-def _pause_s(fields: Mapping[str, str]) -> float:
-    """Return the pause that `Retry-After` asks for; a date is by the receiver's clock."""
-    after = fields.get("Retry-After", "")
+def _pause_s(headers: Mapping[str, str]) -> float:
+    """Return the pause that `Retry-After` asks for; 0 if it is missing or invalid.
+
+    A date is compared with the receiver's own clock, if the response has a `Date`.
+    """
+    retry_after = headers.get("Retry-After", "")
     with suppress(ValueError):
-        # Without an API version in its URL, Discord gives `Retry-After` in milliseconds.
-        return max(0.0, min(float(after), float(fields.get("X-RateLimit-Reset-After", after))))
+        # Without an API version in its URL, Discord gives `Retry-After` in milliseconds. Its
+        # `X-RateLimit-Reset-After` is in seconds, so take the smaller number.
+        return max(
+            0.0, min(float(retry_after), float(headers.get("X-RateLimit-Reset-After", retry_after)))
+        )
     with suppress(ValueError, OverflowError):
-        now = parsedate_to_datetime(fields["Date"]).timestamp() if "Date" in fields else time.time()
-        return max(0.0, parsedate_to_datetime(after).timestamp() - now)
+        now = (
+            parsedate_to_datetime(headers["Date"]).timestamp() if "Date" in headers else time.time()
+        )
+        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - now)
     return 0.0
 
 
@@ -136,6 +154,7 @@ def _unreachable(settings: WebhookSettings, error: Exception) -> PostFailure:
 
 
 def _read(file: Path, pattern: str, expected: str) -> str:
+    """Return the one line in `file`; raise a `ValueError` unless it matches `pattern`."""
     content = read_content(file).decode("utf-8-sig", "replace").strip()
     if re.fullmatch(pattern, content, re.ASCII) is None:
         raise ValueError(f"{file}: expected one line with {expected}")
@@ -143,9 +162,10 @@ def _read(file: Path, pattern: str, expected: str) -> str:
 
 
 def _reason(error: BaseException) -> str:
+    """Describe the root cause of `error`, without its message, which may contain the URL."""
     if refusal := re.search(r"Tunnel connection failed: (\d{3})", str(error)):
         return f"the proxy answered with status {refusal[1]}"
-    # Behind a proxy, urllib3 has an error of TLS only as the argument of its own.
+    # Behind a proxy, urllib3 does not chain a TLS error, but passes it as its own error's argument.
     while isinstance(
         inner := error.__cause__ or error.__context__ or next(iter(error.args), None), BaseException
     ):

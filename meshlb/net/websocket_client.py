@@ -1,4 +1,4 @@
-"""Opens a WebSocket as a client, for commands and the demo; closing it takes a bounded time."""
+"""A WebSocket client for CLI commands and the demo, whose closing takes a bounded time."""
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -10,8 +10,10 @@ from trio_websocket import wrap_client_stream
 from meshlb.text.host_port import split_port
 
 CLOSE_S_MAX: Final = 1.0
+"""How long to wait for the server's Close frame."""
+
 MESSAGE_BYTES_MAX: Final = 16 * 2**20
-"""How long to wait for the other side's Close, and the largest message that is accepted."""
+"""The largest message that is accepted."""
 
 
 @asynccontextmanager
@@ -34,9 +36,9 @@ async def open_websocket(
         ExceptionGroup: holds a `trio.BrokenResourceError`, `trio.TooSlowError` or
             `trio_websocket.HandshakeError`, or whatever the block raises.
     """
-    reached, port = split_port(address)
+    host, port = split_port(address)
     with trio.fail_after(timeout_s):
-        stream = await trio.open_tcp_stream(reached, int(port))
+        stream = await trio.open_tcp_stream(host, int(port))
     async with websocket_over(stream, address, path, fields=fields, timeout_s=timeout_s) as socket:
         yield socket
 
@@ -74,7 +76,10 @@ def answered(socket: Any, name: str) -> list[str]:
 
 
 class _WatchedStream(trio.abc.Stream):
-    """A stream that calls `on_end` at its end, which `trio_websocket` misses in a handshake."""
+    """A stream that calls `on_end` when its connection ends.
+
+    `trio_websocket` does not notice that during a handshake.
+    """
 
     def __init__(self, stream: trio.abc.Stream, *, on_end: Callable[[], None]) -> None:
         self._stream = stream
@@ -89,11 +94,11 @@ class _WatchedStream(trio.abc.Stream):
             raise
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Wait for the stream below."""
+        """Wait until the wrapped stream can take more data."""
         await self._stream.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        """Return the next bytes; call `on_end` if there are none."""
+        """Return the next bytes; call `on_end` at the end of the stream, or if the read fails."""
         received: bytes | bytearray = b""
         try:
             received = await self._stream.receive_some(max_bytes)

@@ -1,4 +1,4 @@
-"""Accepts clients that get a task each, at a socket that outlives a failure of the accepting."""
+"""Accepts clients and starts a task for each; the listening socket survives a failure here."""
 
 import socket
 from collections.abc import Awaitable, Callable
@@ -7,13 +7,19 @@ import trio
 
 
 async def accept_streams(
-    bound: socket.socket,
+    bound_socket: socket.socket,
     serve: Callable[[trio.SocketStream], Awaitable[None]],
-    clients: trio.Nursery,
+    client_nursery: trio.Nursery,
     *,
     backlog: int,
 ) -> None:
-    """Listen until cancelled. If this raises, `bound` and the clients stay, for the next call."""
-    bound.listen(backlog)
-    with trio.socket.from_stdlib_socket(bound.dup()) as sock:
-        await trio.serve_listeners(serve, [trio.SocketListener(sock)], handler_nursery=clients)
+    """Accept clients until cancelled, and run `serve` for each one in `client_nursery`.
+
+    If this raises, the socket stays open and the clients' tasks go on, so it can be called again.
+    """
+    bound_socket.listen(backlog)
+    # Trio closes the socket that it listens at, so it gets a duplicate.
+    with trio.socket.from_stdlib_socket(bound_socket.dup()) as sock:
+        await trio.serve_listeners(
+            serve, [trio.SocketListener(sock)], handler_nursery=client_nursery
+        )

@@ -27,8 +27,9 @@ from meshlb.net.sockets.tcp import (
 from meshlb.outcomes import Reason
 
 First = bytes | Callable[[Address, Address], bytes]
-"""The first bytes of a connection, or a function that makes them from the local and the peer's
-address."""
+"""The bytes to send first on a new connection, or a function that makes them from the local and the
+peer's address.
+"""
 
 
 async def connect_tcp(address: Address, *, timeout_s: float, first: First = b"") -> socket.socket:
@@ -83,10 +84,12 @@ _NOBODY_LISTENS: Final = frozenset(
 def connect_failure(address: Address, error: OSError) -> UpstreamError:
     """Return the error for a connection to `address` that has failed with `error`."""
     outcome = Reason.CONNECT_REFUSED if error.errno == errno.ECONNREFUSED else Reason.CONNECT_FAILED
+    # The codes of a failed DNS look-up (`gaierror`) are not errno values.
+    may_be_restart = error.errno in _NOBODY_LISTENS and not isinstance(error, socket.gaierror)
     return UpstreamError(
         status_of(error),
         f"{describe_address(address)}: {describe(error)}",
-        may_be_restart=error.errno in _NOBODY_LISTENS and not isinstance(error, socket.gaierror),
+        may_be_restart=may_be_restart,
         outcome=Reason.OVERLOADED if error.errno in OUT_OF_RESOURCES else outcome,
     )
 
@@ -97,7 +100,7 @@ def describe_address(address: Address) -> str:
 
 
 def known_sockaddr(address: Address) -> SocketAddress | UnixSocketAddress | None:
-    """Return where to connect; None if the host is a name that has to be looked up."""
+    """Return the address family and the socket address; None if a name has to be looked up."""
     if isinstance(address, ResolvedAddress):
         return family_of(address.ip), (address.ip, address.port)
     if isinstance(address, UnixAddress):
@@ -110,20 +113,21 @@ def known_sockaddr(address: Address) -> SocketAddress | UnixSocketAddress | None
 def pack_sockaddr(sockaddr: SocketAddress | UnixSocketAddress) -> bytes:
     """Return `sockaddr` as a `struct sockaddr`; empty if it has an IPv6 zone, such as `%eth0`."""
     family, target = sockaddr
-    start = struct.pack("H", family)
+    packed_family = struct.pack("H", family)
     if isinstance(target, str):
-        return start + os.fsencode(target)
+        return packed_family + os.fsencode(target)
     host, port = target
     if "%" in host:
         return b""
-    form = "!H4s8x" if family == socket.AF_INET else "!H4x16s4x"
-    return start + struct.pack(form, port, socket.inet_pton(family, host))
+    # The rest of a `sockaddr_in` or a `sockaddr_in6`: the port and the address, with zeros.
+    layout = "!H4s8x" if family == socket.AF_INET else "!H4x16s4x"
+    return packed_family + struct.pack(layout, port, socket.inet_pton(family, host))
 
 
 def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
     """Return a non-blocking stream socket that is being connected; see `local_ports`.
 
-    A write tells the outcome: it raises `BlockingIOError` while the connection is pending.
+    The first write shows the outcome: it raises `BlockingIOError` while the connection is pending.
 
     Raises:
         BlockingIOError: the accept queue of a Unix socket is full.
@@ -133,23 +137,23 @@ def begin_connecting(sockaddr: SocketAddress | UnixSocketAddress) -> socket.sock
     return connect_from_free_port(family, _numeric(target, family))
 
 
-async def _connect(address: Address, first: First) -> socket.socket:
+async def _connect(address: Address, preamble: First) -> socket.socket:
     sockaddr = known_sockaddr(address)
-    connected = await (_reach_name(address) if sockaddr is None else _reach(sockaddr))
+    sock = await (_reach_name(address) if sockaddr is None else _reach(sockaddr))
     try:
-        if not isinstance(first, bytes):
-            address_pair = connected.getsockname(), connected.getpeername()
+        if not isinstance(preamble, bytes):
+            address_pair = sock.getsockname(), sock.getpeername()
             if isinstance(address, UnixAddress):
                 address_pair = _HERE, _HERE
-            first = first(*(Address(host, port) for host, port, *_ in address_pair))
-        if first:
-            await send_all(connected, first)
-        no_delay(connected)
-        keep_alive(connected)
+            preamble = preamble(*(Address(host, port) for host, port, *_ in address_pair))
+        if preamble:
+            await send_all(sock, preamble)
+        no_delay(sock)
+        keep_alive(sock)
     except BaseException:
-        connected.close()
+        sock.close()
         raise
-    return connected
+    return sock
 
 
 _HERE: Final = ("127.0.0.1", 0)
@@ -160,7 +164,7 @@ BACKLOG_PAUSE_S: Final = 0.01
 
 
 async def _reach(sockaddr: SocketAddress | UnixSocketAddress) -> socket.socket:
-    """Connect without trio's own sockets, which take a third more time."""
+    """Connect to a resolved address. Trio's own sockets would take a third more time."""
     while True:
         try:
             sock = begin_connecting(sockaddr)
@@ -182,7 +186,7 @@ async def _reach_name(address: Address) -> socket.socket:
     """Connect to the first address of a host name that answers (RFC 8305, section 5)."""
     try:
         stream = await trio.open_tcp_stream(address.host, address.port)
-    except (UnicodeError, RuntimeError) as error:  # See `net.dns.host_names.look_up`.
+    except (UnicodeError, RuntimeError) as error:  # An invalid name, or no thread for the look-up.
         raise OSError(str(error)) from error
     except OSError as error:
         if isinstance(error.__cause__, ExceptionGroup):  # Each address has a reason of its own.
@@ -196,7 +200,7 @@ async def _reach_name(address: Address) -> socket.socket:
 def _numeric(
     target: tuple[str, int] | str, family: socket.AddressFamily
 ) -> tuple[object, ...] | str:
-    """Return `target` as the kernel expects it: with a number for an IPv6 address's interface."""
+    """Return `target` as the kernel expects it: an IPv6 zone, such as `%eth0`, becomes a number."""
     if isinstance(target, str) or "%" not in target[0]:
         return target
     return socket.getaddrinfo(*target, family, flags=socket.AI_NUMERICHOST)[0][4]

@@ -1,8 +1,8 @@
 """Pings one machine by ICMP echo (RFC 792, RFC 4443), and probes its TCP ports.
 
-Echoes are read a round later, with the kernel's time of their arrival. So they wake no process,
-and a busy process adds no delay at either end. Takes CAP_NET_RAW, or a group in
-net.ipv4.ping_group_range.
+Pings are sent in rounds. The replies are read only when the round ends, with the kernel's timestamp
+of their arrival. So they wake no process, and a busy process adds no delay at either end. This
+needs CAP_NET_RAW, or membership of a group in net.ipv4.ping_group_range.
 """
 
 import os
@@ -21,9 +21,10 @@ from meshlb.net.addresses.tickles import checksum
 from meshlb.net.sockets.tcp import OUT_OF_RESOURCES, family_of
 
 _HEAD: Final = struct.Struct("!BxHHH")
-"""Type, checksum, identifier and sequence number."""
+"""The ICMP header: type, checksum, identifier and sequence number. The code is always 0."""
 _TOKEN_BYTES: Final = 8
 _TIME: Final = struct.Struct("@ll")
+"""A `struct timeval`: seconds and microseconds."""
 _SO_TIMESTAMP: Final = 29
 
 LARGE_BYTES: Final = 1_500
@@ -33,24 +34,25 @@ UNREAD_MAX: Final = 256
 """How many packets are read in a round; a raw socket also gets the other machine's own pings."""
 
 UNANSWERED_MAX: Final = 160
-"""How many pings may still be answered: ten bursts. A full uplink can delay them for seconds, and
-must not look like a dead one."""
+"""How many unanswered pings are remembered: ten bursts of 16. A saturated uplink can delay replies
+for seconds, and must not look like a dead one.
+"""
 
 
 class EchoSocket:
-    """The pings to one IP address."""
+    """A socket that pings one IP address."""
 
     def __init__(self, ip: str) -> None:
         """Open a socket; raise `OSError` without the privilege, or without a free descriptor."""
-        host, _, interface = ip.partition("%")
-        self._to = (host, 0, 0, int(interface)) if interface.isdecimal() else (ip, 0)
+        host, _, zone = ip.partition("%")
+        self._to = (host, 0, 0, int(zone)) if zone.isdecimal() else (ip, 0)
         self._is_six = ":" in ip
         self._count = 0
         family = family_of(ip)
         protocol = socket.IPPROTO_ICMPV6 if self._is_six else socket.IPPROTO_ICMP
         try:
             self._socket = socket.socket(family, socket.SOCK_DGRAM, protocol)
-        except OSError:
+        except OSError:  # Unprivileged ping sockets may not be allowed.
             self._socket = socket.socket(family, socket.SOCK_RAW, protocol)
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMP, 1)
@@ -64,37 +66,52 @@ class EchoSocket:
 
     def send(self, count: int) -> None:
         """Send `count` small and `count` large pings; one that the kernel refuses is lost."""
-        kind, ip_bytes = (128, 40) if self._is_six else (8, 20)
-        with suppress(OSError):  # From now on it gets no packets of other machines.
+        echo_request_type = 128 if self._is_six else 8
+        ip_header_bytes = 40 if self._is_six else 20
+        with suppress(OSError):  # Once connected, the socket gets no packets of other machines.
             self._socket.connect(self._to)
-        for number, is_large in enumerate((False, True) * count):
+
+        for sequence, is_large in enumerate((False, True) * count):
             token = os.urandom(_TOKEN_BYTES)
-            body = token.ljust(is_large * (LARGE_BYTES - ip_bytes - _HEAD.size), b"\0")
-            total = checksum(_HEAD.pack(kind, 0, self._identifier, number) + token)
+            padded_bytes = LARGE_BYTES - ip_header_bytes - _HEAD.size if is_large else 0
+            body = token.ljust(padded_bytes, b"\0")
+            # The padding consists of zeros, which do not change the checksum.
+            icmp_sum = checksum(
+                _HEAD.pack(echo_request_type, 0, self._identifier, sequence) + token
+            )
             with suppress(OSError):
-                self._socket.send(_HEAD.pack(kind, total, self._identifier, number) + body)
+                self._socket.send(
+                    _HEAD.pack(echo_request_type, icmp_sum, self._identifier, sequence) + body
+                )
             keep_newest(self._sent, token, (is_large, time.time()), UNANSWERED_MAX)
         self._count = count
 
     def collect(self) -> EchoRound:
-        """End the round that `send` has begun; late answers of earlier rounds count for it."""
-        sent = self._sent
+        """Read the replies to the pings of the last `send`, and return their round-trip times.
+
+        Late replies from earlier rounds count for this one.
+        """
+        unanswered = self._sent
         count = self._count
         small_s = list[float]()
         large_s = list[float]()
         for _ in range(UNREAD_MAX):
             try:
-                packet, extras, _, _ = self._socket.recvmsg(128, socket.CMSG_SPACE(_TIME.size))
+                packet, ancillary, _, _ = self._socket.recvmsg(128, socket.CMSG_SPACE(_TIME.size))
             except BlockingIOError:
                 break
             except OSError:
-                continue  # The kernel reports an ICMP error once.
+                continue  # The kernel reports each ICMP error once, so the next read can succeed.
+
             if self._socket.type == socket.SOCK_RAW and not self._is_six:
-                packet = packet[4 * (packet[0] & 0xF) :]
+                packet = packet[4 * (packet[0] & 0xF) :]  # Skip the IPv4 header.
             token = packet[_HEAD.size :][:_TOKEN_BYTES]
-            if extras and token in sent and packet[0] == (129 if self._is_six else 0):
-                (is_large, at), (seconds, micros) = sent.pop(token), _TIME.unpack(extras[0][2])
-                (large_s if is_large else small_s).append(seconds + micros / 1e6 - at)
+            echo_reply_type = 129 if self._is_six else 0
+            if ancillary and token in unanswered and packet[0] == echo_reply_type:
+                is_large, sent_at = unanswered.pop(token)
+                seconds, micros = _TIME.unpack(ancillary[0][2])  # The time of arrival.
+                round_trips_s = large_s if is_large else small_s
+                round_trips_s.append(seconds + micros / 1e6 - sent_at)
         return EchoRound(count, small_s[-count:], large_s[-count:])
 
 
@@ -103,10 +120,14 @@ async def is_port_open(
 ) -> bool | None:
     """Return whether a TCP port answers; None if this machine lacks the resources to ask.
 
-    A reset takes the place of the handshake's last segment, so the listener sees no client.
+    A reset is sent instead of the handshake's last segment, so the listener sees no client.
+
+    Args:
+        if_refused: the result if the machine answers, but refuses the connection.
     """
     try:
         with trio.socket.socket(family_of(ip)) as sock, own_time.move_on_after(timeout_s):
+            # The first option holds back the handshake's ACK, and the second makes `close` reset.
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             await sock.connect((ip, port))

@@ -23,7 +23,7 @@ _TEMPORARY_CODE_MAX: Final = 5
 
 
 class UnreachableError(OSError):
-    """A router, or this machine, has found no way to the host for now."""
+    """A router, or this machine, has no route to the host for now."""
 
 
 def report_all_errors(sock: socket.socket) -> None:
@@ -39,7 +39,7 @@ def raise_reported(sock: socket.socket) -> None:
         _, ancillary, _, _ = sock.recvmsg(1, _ANCILLARY_BYTES, socket.MSG_ERRQUEUE)
     except BlockingIOError:
         return
-    number, code = _EXTENDED_ERROR.unpack_from(ancillary[0][2])
-    if number in (errno.EHOSTUNREACH, errno.ENETUNREACH) and code <= _TEMPORARY_CODE_MAX:
-        raise UnreachableError(number, os.strerror(number))
-    raise OSError(number, os.strerror(number))
+    error_number, icmp_code = _EXTENDED_ERROR.unpack_from(ancillary[0][2])
+    if error_number in (errno.EHOSTUNREACH, errno.ENETUNREACH) and icmp_code <= _TEMPORARY_CODE_MAX:
+        raise UnreachableError(error_number, os.strerror(error_number))
+    raise OSError(error_number, os.strerror(error_number))

@@ -23,24 +23,33 @@ from meshlb.bounded import cache
 from meshlb.net.stream import SocketChannel
 
 Target = tuple[object, ...] | str
+"""A destination, as `socket.connect` takes it."""
 
 TRIES_MAX: Final = 64
 """How many ports are tried for one connection, which takes about a millisecond. Then it fails."""
 
 KERNEL_SHARE: Final = 0.25
-"""The share of the ports that is never bound. The kernel gives a bound port to no connection,
-whatever its destination, and peers and other programs need ports too."""
+"""The share of the ephemeral ports that this module never binds. The kernel gives a bound port to
+no other connection, whatever its destination, and links to other nodes and other programs need
+ports too.
+"""
 
 PORTS_DRAWN: Final = 256
-"""How many random ports are used before the kernel chooses again; its search scans all ports."""
+"""How many random ports are drawn when the kernel finds none. They are used up before the kernel is
+asked again, because its search scans all ports.
+"""
 
 TARGETS_MAX: Final = 256
 """For how many destinations drawn ports are kept. Beyond that, the kernel is asked again sooner."""
 
 _SETTINGS: Final = Path("/proc/sys/net/ipv4")
 _NO_WAIT: Final = struct.pack("i", -1)
+"""The value for TCP_LINGER2 that makes the kernel reset instead of waiting in FIN_WAIT2."""
 
 _drawn: Final[dict[Target, list[int]]] = {}
+"""The random ports that have not been tried yet, for each destination for which the kernel has
+found no port.
+"""
 
 
 def skip_time_wait(sock: SocketChannel) -> None:
@@ -64,6 +73,7 @@ def connect_from_free_port(family: socket.AddressFamily, target: Target) -> sock
     except OSError as error:
         if error.errno != errno.EADDRNOTAVAIL:
             raise
+        # The kernel has found no free port, so choose one here.
         cache(_drawn, target, _draw_ports(), TARGETS_MAX)
         if (sock := _connect_from_drawn_port(family, target)) is None:
             raise
@@ -71,6 +81,7 @@ def connect_from_free_port(family: socket.AddressFamily, target: Target) -> sock
 
 
 def _connect_from_drawn_port(family: socket.AddressFamily, target: Target) -> socket.socket | None:
+    """Begin to connect from one of the ports drawn for `target`; return None if none works."""
     ports = _drawn.get(target, [])
     for _ in range(min(TRIES_MAX, len(ports))):
         try:
@@ -92,8 +103,8 @@ def _draw_ports() -> list[int]:
     allowed = range(first + int((last - first) * KERNEL_SHARE), last + 1)
     ports = random.sample(allowed, min(PORTS_DRAWN, len(allowed)))
     for span in reserved:
-        ends = [int(end) for end in span.split("-")]
-        ports = [port for port in ports if not ends[0] <= port <= ends[-1]]
+        bounds = [int(bound) for bound in span.split("-")]  # One port, or a range such as 10-20.
+        ports = [port for port in ports if not bounds[0] <= port <= bounds[-1]]
     return ports
 
 
@@ -107,6 +118,7 @@ def _connect(family: socket.AddressFamily, target: Target, port: int) -> socket.
             sock.bind(("", port))
         sock.connect(target)
     except BlockingIOError as error:
+        # EINPROGRESS is the normal result, while EAGAIN means that connecting has not begun.
         if error.errno == errno.EAGAIN:
             sock.close()
             raise

@@ -1,8 +1,9 @@
-"""Makes new clients of some addresses wait at listening sockets, without refusing any.
+"""Makes new clients of some local addresses wait, without refusing them.
 
-A filter drops their first segment (SYN), as if the network had lost it. The client sends it again
-after a second (RFC 6298, 2.1), and by then another machine may have the address. Existing
-connections and other addresses are not affected. Takes no privileges.
+This is for a floating address that is about to move. A filter on the listening socket drops the
+first segment (SYN) of new clients, as if the network had lost it. A client sends it again after a
+second (RFC 6298, 2.1), and by then another machine may have the address. Existing connections and
+other addresses are not affected. This needs no privileges.
 
 The filter is a classic BPF program (socket(7), SO_ATTACH_FILTER). For a TCP socket it sees packets
 from their TCP header on, and reaches the IP header at offset `_NETWORK`.
@@ -24,10 +25,11 @@ _INSTRUCTION: Final = struct.Struct("=HBBI")
 """Opcode, how many instructions to skip if a comparison is true and if it is false, and an
 operand."""
 
+# Opcodes of classic BPF.
 _LOAD_BYTE, _LOAD_WORD, _AND = 0x30, 0x20, 0x54
 _JUMP, _JUMP_EQUAL, _RETURN = 0x05, 0x15, 0x06
 _NETWORK: Final = 0xFFF0_0000
-"""SKF_NET_OFF."""
+"""SKF_NET_OFF: loads from this offset on read the IP header."""
 
 _TCP_FLAGS: Final = 13
 _SYN, _ACK = 0x02, 0x10
@@ -35,6 +37,7 @@ _VERSION_4: Final = 0x40
 _DESTINATION: Final = {4: 16, 6: 24}
 """The offset of the destination address in the IP header, by IP version."""
 
+# The filter's result is how many bytes of the packet to keep.
 _DROP, _KEEP = 0, 0xFFFF_FFFF
 
 ADDRESSES_MAX: Final = 256
@@ -51,55 +54,64 @@ def newcomers_waiting(sockets: Iterable[socket.socket], hosts: Collection[str]) 
     Args:
         sockets: listening sockets; any that are not TCP are left alone.
     """
-    filtered = [sock for sock in sockets if sock.type == socket.SOCK_STREAM]
+    tcp_sockets = [sock for sock in sockets if sock.type == socket.SOCK_STREAM]
     program = _program([*hosts][:ADDRESSES_MAX])
     code = ctypes.create_string_buffer(program, len(program))
-    count = len(program) // _INSTRUCTION.size
-    pointer = struct.pack("@HP", count, ctypes.addressof(code))
-    for sock in filtered:
-        sock.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, pointer)
+    instruction_count = len(program) // _INSTRUCTION.size
+    # This is a `struct sock_fprog`.
+    sock_fprog = struct.pack("@HP", instruction_count, ctypes.addressof(code))
+    for sock in tcp_sockets:
+        sock.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, sock_fprog)
     try:
         yield
     finally:
-        for sock in filtered:
+        for sock in tcp_sockets:
             with suppress(OSError):  # It may have been closed.
                 sock.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
 
 
 def _program(hosts: Iterable[str]) -> bytes:
+    """Return a BPF program that drops the SYNs to `hosts`, and keeps all other packets."""
     addresses = [ip_address(host) for host in hosts]
-    four = b"".join([_match(a.packed, _DESTINATION[4]) for a in addresses if a.version == 4])
-    six = b"".join([_match(a.packed, _DESTINATION[6]) for a in addresses if a.version == 6])
+    match_ipv4 = b"".join(
+        [_match(ip.packed, _DESTINATION[4]) for ip in addresses if ip.version == 4]
+    )
+    match_ipv6 = b"".join(
+        [_match(ip.packed, _DESTINATION[6]) for ip in addresses if ip.version == 6]
+    )
     keep = _instruction(_RETURN, _KEEP)
     return b"".join(
         [
+            # Keep the packet, unless it is a SYN without an ACK.
             _instruction(_LOAD_BYTE, _TCP_FLAGS),
             _instruction(_AND, _SYN | _ACK),
             _instruction(_JUMP_EQUAL, _SYN, 1, 0),
             keep,
+            # Load the IP version, and jump over the IPv4 addresses if it is not 4. That takes an
+            # unconditional jump, because a conditional one skips at most 255 instructions.
             _instruction(_LOAD_BYTE, _NETWORK),
             _instruction(_AND, 0xF0),
-            # A conditional jump skips at most 255 instructions; this one has no such limit.
             _instruction(_JUMP_EQUAL, _VERSION_4, 1, 0),
-            _instruction(_JUMP, (len(four) + len(keep)) // _INSTRUCTION.size),
-            four,
+            _instruction(_JUMP, (len(match_ipv4) + len(keep)) // _INSTRUCTION.size),
+            match_ipv4,
             keep,
-            six,
+            match_ipv6,
             keep,
         ]
     )
 
 
-def _match(packed: bytes, at: int) -> bytes:
+def _match(packed_address: bytes, at: int) -> bytes:
     """Return code that drops packets to this address, and continues with all others."""
-    words = struct.unpack(f"!{len(packed) // 4}I", packed)
+    words = struct.unpack(f"!{len(packed_address) // 4}I", packed_address)
     code = b""
     for index, word in enumerate(words):
-        left = 2 * (len(words) - index - 1) + 1
+        # On a mismatch, skip two instructions for each further word, and the final drop.
+        skip_count = 2 * (len(words) - index - 1) + 1
         code += _instruction(_LOAD_WORD, _NETWORK + at + 4 * index)
-        code += _instruction(_JUMP_EQUAL, word, 0, left)
+        code += _instruction(_JUMP_EQUAL, word, 0, skip_count)
     return code + _instruction(_RETURN, _DROP)
 
 
-def _instruction(code: int, number: int, if_so: int = 0, if_not: int = 0) -> bytes:
-    return _INSTRUCTION.pack(code, if_so, if_not, number)
+def _instruction(opcode: int, number: int, skip_if_true: int = 0, skip_if_false: int = 0) -> bytes:
+    return _INSTRUCTION.pack(opcode, skip_if_true, skip_if_false, number)

@@ -5,8 +5,8 @@ unless both have SO_REUSEPORT and belong to one user (socket(7)). So both get th
 while the new one is bound (`port_shared`). From then on, the socket with the more specific address
 gets new clients.
 
-`hold_back` keeps clients away from the new socket until `let_in`. `leave_newcomers` keeps new
-clients away from an old socket that still listens.
+`hold_back` keeps clients away from the new socket until `let_in` is called.
+`leave_newcomers` keeps new clients away from an old socket that still listens.
 """
 
 import socket
@@ -51,20 +51,20 @@ def _set_shared(sockets: Sequence[socket.socket], is_shared: bool) -> None:
 def _end_sharing(sock: socket.socket) -> None:
     """Make the kernel check the options of `sock` again when another socket is bound to its port.
 
-    For TCP it remembers that a port is shared until a socket is bound there that does not share it.
-    Without this, another program of the same user would get the port, and its clients, instead of
-    an error that says that the port is in use. A socket of the other IP version conflicts with
-    nothing.
+    For TCP the kernel remembers that a port is shared, until a socket is bound there that does not
+    share it. Meanwhile another program of the same user would get the port, and its clients,
+    instead of the error that the port is in use. So this binds such a socket for a moment. That
+    socket is of the other IP version, so that it does not conflict with `sock`.
     """
     if sock.type != socket.SOCK_STREAM or sock.fileno() < 0:
         return
-    is_four = sock.family is socket.AF_INET
-    family, host = (socket.AF_INET6, "::1") if is_four else (socket.AF_INET, "127.0.0.1")
-    with suppress(OSError), socket.socket(family, socket.SOCK_STREAM) as passing:
-        passing.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if is_four:
-            passing.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        passing.bind((host, address_of(sock).port))
+    is_ipv4 = sock.family is socket.AF_INET
+    family, host = (socket.AF_INET6, "::1") if is_ipv4 else (socket.AF_INET, "127.0.0.1")
+    with suppress(OSError), socket.socket(family, socket.SOCK_STREAM) as temporary:
+        temporary.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if is_ipv4:
+            temporary.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        temporary.bind((host, address_of(sock).port))
 
 
 def hold_back(sock: socket.socket) -> None:
@@ -79,10 +79,13 @@ def hold_back(sock: socket.socket) -> None:
 
 
 def let_in(sock: socket.socket, *, beside: Sequence[socket.socket]) -> None:
-    """End `hold_back`: new clients come to `sock`, and no longer to the sockets in `beside`.
+    """Undo `hold_back`: new clients come to `sock`, and no longer to the sockets in `beside`.
+
+    Args:
+        beside: the sockets that listen at overlapping addresses.
 
     Raises:
-        OSError: the machine has no memory for the queue.
+        OSError: the machine has no memory for the accept queue.
     """
     if sock.type == socket.SOCK_DGRAM:
         disconnect(sock.fileno())
@@ -96,8 +99,9 @@ def let_in(sock: socket.socket, *, beside: Sequence[socket.socket]) -> None:
 def leave_newcomers(sock: socket.socket) -> None:
     """Make a listening socket accept only the clients that have already begun to connect.
 
-    All others reach any other socket that listens at the address. This cannot be undone: a socket
-    can only leave the interface that it is bound to with CAP_NET_RAW.
+    The socket is bound to an interface that does not exist, so all other clients reach any other
+    socket that listens at the address. This cannot be undone: a socket can only leave the interface
+    that it is bound to with CAP_NET_RAW.
     """
     with suppress(OSError):  # Before Linux 5.7, or called twice: clients come until it closes.
         sock.setsockopt(socket.SOL_SOCKET, _BIND_TO_INDEX, _NO_INTERFACE)

@@ -1,4 +1,4 @@
-"""Limits the unauthenticated connections ("strangers") at the admin, mesh, Redis and DNS ports.
+"""Limits the unauthenticated connections at the admin, mesh, Redis and DNS ports.
 
 A flood of them must neither use up descriptors nor lock out legitimate peers. So at the limit, a
 new connection evicts the oldest: a legitimate peer authenticates within milliseconds.
@@ -16,7 +16,7 @@ class Strangers:
     """The unauthenticated connections at one port."""
 
     def __init__(self, connections_max: int) -> None:
-        """Allow this many, or fewer if the process has few descriptors."""
+        """Allow `connections_max` connections, or fewer if the process has few descriptors."""
         self._connections_max = connections_max
         self._oldest_first: dict[Disconnect, None] = {}
 
@@ -29,9 +29,9 @@ class Strangers:
         self.discard(disconnect)
         is_full = len(self) >= min(self._connections_max, left_to_unauthenticated())
         if is_full:
-            oldest = next(iter(self._oldest_first))
-            self.discard(oldest)
-            oldest()
+            disconnect_oldest = next(iter(self._oldest_first))
+            self.discard(disconnect_oldest)
+            disconnect_oldest()
         self._oldest_first[disconnect] = None
         return is_full
 

@@ -1,6 +1,7 @@
 """TCP sockets: binding, accepting, their options, and the kernel's view of a connection.
 
-Must not know what is sent on a connection. The kernel's view is read from `tcp_info` (Linux).
+The kernel's view is read from `tcp_info` (Linux). This module must not know what is sent on a
+connection.
 """
 
 import contextlib
@@ -51,7 +52,7 @@ _poll = select.poll()
 
 
 def _events(fd: int, interest: int) -> int:
-    """Return those events of `interest` that a descriptor has now; breakage is always included."""
+    """Return the events of `interest` that a descriptor has now, and any error or hang-up."""
     _poll.register(fd, interest)
     try:
         found = _poll.poll(0)
@@ -79,11 +80,11 @@ def is_writable(fd: int) -> bool:
 
 
 def write_some(descriptor: int, content: bytes) -> int:
-    """Return how many bytes the kernel takes now; 0 if the socket is broken, as reads will show."""
+    """Write `content`, and return how many bytes the kernel took; 0 after any error."""
     try:
         return os.write(descriptor, content)
     except OSError:
-        return 0
+        return 0  # If the connection is broken, a later read shows that.
 
 
 def family_of(host: str) -> socket.AddressFamily:
@@ -126,10 +127,10 @@ def can_bind(address: Address) -> bool:
 def is_tentative(host: str) -> bool:
     """Return whether `host` is an IPv6 address that awaits duplicate address detection here."""
     with contextlib.suppress(OSError):
-        digits = socket.inet_pton(socket.AF_INET6, host).hex().encode()
+        address_hex = socket.inet_pton(socket.AF_INET6, host).hex().encode()
         with open("/proc/thread-self/net/if_inet6", "rb") as lines:
-            flags = (int(line.split()[4], 16) for line in lines if line.startswith(digits))
-            return any(each & (_TENTATIVE | _DAD_FAILED) == _TENTATIVE for each in flags)
+            flags = (int(line.split()[4], 16) for line in lines if line.startswith(address_hex))
+            return any(bits & (_TENTATIVE | _DAD_FAILED) == _TENTATIVE for bits in flags)
     return False
 
 
@@ -254,7 +255,7 @@ def disconnect(fd: int) -> None:
 
 
 def ends_with_reset(sock: socket.socket) -> bool:
-    """Return whether `close` will send a reset."""
+    """Return whether `close` will send a reset; also True if the socket cannot be asked."""
     size = len(RESET_ON_CLOSE)
     try:
         return sock.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER, size) == RESET_ON_CLOSE
@@ -283,18 +284,21 @@ async def send_all(sock: socket.socket, content: bytes) -> None:
             await trio.lowlevel.wait_writable(sock)
 
 
+# The parts of `struct tcp_info` that are read below.
 _INFO_BYTES: Final = 128
-_CLOSE: Final = 7
-_QUEUED: Final = struct.Struct("=24xI")  # `tcpi_unacked` of a listening socket
+_CLOSE: Final = 7  # TCP_CLOSE, a value of `tcpi_state`
+_QUEUED: Final = struct.Struct("=24xI")  # `tcpi_unacked`: a listening socket's accept queue
 _MILLISECONDS: Final = struct.Struct("=I")
-_LAST_SENT_OFFSET: Final = 44
-_LAST_RECEIVED_OFFSET: Final = 52
+_LAST_SENT_OFFSET: Final = 44  # `tcpi_last_data_sent`
+_LAST_RECEIVED_OFFSET: Final = 52  # `tcpi_last_data_recv`
 _ACKED: Final = struct.Struct("=Q")
-_ACKED_OFFSET: Final = 120
-_UNACKED: Final = struct.Struct("=i")
+_ACKED_OFFSET: Final = 120  # `tcpi_bytes_acked`
+
+_UNACKED: Final = struct.Struct("=i")  # The result of TIOCOUTQ
 _SO_MEMINFO: Final = 55
 _SEND_MEMORY: Final = struct.Struct("=8xII4xI")
-"""The memory of packets on their way, the size of the send buffer, and the memory of its queue."""
+"""Three fields of SO_MEMINFO: the memory of packets on their way, the size of the send buffer, and
+the memory of the send queue."""
 
 
 def connected_pair() -> tuple[socket.socket, socket.socket]:
@@ -304,25 +308,26 @@ def connected_pair() -> tuple[socket.socket, socket.socket]:
         OSError: this process is out of descriptors, or the machine out of ports.
     """
     with socket.create_server(("127.0.0.1", 0), backlog=1) as server:
-        near = socket.create_connection(server.getsockname()[:2])
+        client_end = socket.create_connection(server.getsockname()[:2])
         try:
-            far, peer = server.accept()
-            while peer != near.getsockname():
-                far.close()  # Another program has found the port.
-                far, peer = server.accept()
+            server_end, peer = server.accept()
+            while peer != client_end.getsockname():
+                server_end.close()  # Another program has found the port.
+                server_end, peer = server.accept()
         except BaseException:
-            near.close()
+            client_end.close()
             raise
-    for sock in (near, far):
+    for sock in (client_end, server_end):
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return near, far
+    return client_end, server_end
 
 
 def acked_bytes(sock: socket.socket) -> tuple[int, bool]:
     """Return how many bytes the peer has acknowledged, and whether the connection is closed.
 
-    A Unix socket does not count them; there the number changes whenever the peer reads some.
+    A Unix socket has no such count. Its result is the negated size of the send queue, which also
+    changes whenever the peer reads.
     """
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
@@ -353,7 +358,7 @@ def is_receive_queue_empty(fd: int) -> bool:
 def unacked_bytes(sock: HasFileno) -> int:
     """Return how many bytes TCP has taken that the peer has not acknowledged yet.
 
-    Call it after `acked_bytes`, so that the sum of both is never too large.
+    If the result is to be added to `acked_bytes`, call that first, so that no byte counts twice.
     """
     answer = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, b"\0\0\0\0")
     unacked: int = _UNACKED.unpack(answer)[0]
@@ -369,8 +374,9 @@ def taken_bytes(sock: socket.socket) -> int:
     acked, _ = acked_bytes(sock)
     while True:
         unacked = unacked_bytes(sock)
-        before, (acked, _) = acked, acked_bytes(sock)
-        if acked == before:
+        acked_before = acked
+        acked, _ = acked_bytes(sock)
+        if acked == acked_before:
             return acked + unacked
 
 
@@ -382,19 +388,22 @@ def has_sent_bytes(sock: socket.socket) -> bool:
 def send_room_bytes(sock: socket.socket) -> int:
     """Return how much of the send buffer is free; 0 if the kernel does not say.
 
-    The kernel's own data about each packet takes up a part of that.
+    Not all of that is available for data: the kernel's overhead for each packet counts too.
     """
     try:
         info = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _SEND_MEMORY.size)
     except OSError:
         return 0
-    leaving, size, queued = _SEND_MEMORY.unpack(info)
-    room: int = size - max(leaving, queued)
-    return max(room, 0)
+    in_flight_bytes, buffer_bytes, queued_bytes = _SEND_MEMORY.unpack(info)
+    free_bytes: int = buffer_bytes - max(in_flight_bytes, queued_bytes)
+    return max(free_bytes, 0)
 
 
 def stalled_s(sock: socket.socket) -> float:
-    """Return the seconds since the peer last had room for more bytes; 0 for a Unix socket."""
+    """Return the seconds since the kernel last sent data to the peer; 0 for a Unix socket.
+
+    While data is queued, this is how long the peer has had no space for it.
+    """
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
     except OSError as error:

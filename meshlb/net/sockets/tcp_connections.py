@@ -1,7 +1,8 @@
-"""The kernel's list of TCP connections on this machine: those of clients, and their owners.
+"""Lists the TCP connections of this machine, to learn about clients and the owners of sockets.
 
-Speaks sock_diag(7) with the kernel, which filters out all other connections (`inet_diag_bc_run` in
-net/ipv4/inet_diag.c). If the kernel or a sandbox refuses, that is an `OSError`.
+This module queries the kernel by netlink, see sock_diag(7). Each query includes a filter in the
+kernel's bytecode, so that unrelated connections are left out (`inet_diag_bc_run` in
+net/ipv4/inet_diag.c). If the kernel or a sandbox refuses a query, an `OSError` is raised.
 """
 
 import os
@@ -13,42 +14,51 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 _HEADER: Final = struct.Struct("=IHHII")
-"""Length, type, flags, number and port of a message."""
+"""The header of a netlink message: length, type, flags, sequence number and port id."""
 _REQUEST: Final = struct.Struct("=BBBxI48x")
-"""Family, protocol, extensions and states of a request for any connection."""
+"""An `inet_diag_req_v2` for all connections: family, protocol, extensions and states."""
 _ATTRIBUTE: Final = struct.Struct("=HH")
+"""The header of a netlink attribute: length and type."""
 _ONE: Final = struct.Struct("=BBBxIHH16s16sIII")
-"""A request for the connection with these two ends."""
+"""An `inet_diag_req_v2` for the one connection with the given ports and addresses."""
 _OWNER: Final = struct.Struct("=II")
 """The user and the inode of a socket."""
 _STEP: Final = struct.Struct("=BBH")
-"""A step of the kernel's filter: its operation, and how many bytes to skip if it is true and if it
-is false. A connection is listed if the filter ends exactly behind its last byte."""
+"""An instruction of the kernel's filter: its operation, and how many bytes to skip if it is true
+and if it is false. A connection is listed if the filter ends exactly behind its last byte.
+"""
 _END: Final = struct.Struct("=BBxxi")
-"""The operand for the local end: the family and how many bits of its address to compare, and the
-port, or -1 for any. The address follows."""
+"""The operand of a comparison with one end of a connection (`inet_diag_hostcond`): the family, how
+many bits of the address to compare, and the port, or -1 for any. The address follows.
+"""
 _TCP_INFO: Final = struct.Struct("=2xBB48xII92xI")
-"""Of `struct tcp_info`: retransmits, probes, last_data_recv, last_ack_recv and data_segs_in."""
+"""Five fields of `struct tcp_info`: retransmits, probes, last_data_recv, last_ack_recv and
+data_segs_in.
+"""
 
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _REQUEST_ONE, _REQUEST_DUMP = 0x1, 0x301
+# A set of TCP states is a mask, with one bit for each state's number.
 _ESTABLISHED: Final = 1 << 1
 _ENDING: Final = 1 << 4 | 1 << 9 | 1 << 11
 """FIN_WAIT1, LAST_ACK and CLOSING, by their numbers in include/net/tcp_states.h."""
 _ACCEPTED: Final = _ESTABLISHED | _ENDING | 1 << 5 | 1 << 6 | 1 << 8
 """Also FIN_WAIT2, TIME_WAIT and CLOSE_WAIT: all states after the handshake."""
 HELD: Final = frozenset({1, 4, 5, 8})
-"""States of a connection that both ends know: established, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT."""
+"""The numbers of the states ESTABLISHED, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT, in which both ends
+know the connection.
+"""
 _ANY_COOKIE: Final = 0xFFFFFFFF
 _BYTECODE: Final = 1
 _INET_DIAG_INFO: Final = 2
 _JUMP, _LOCAL_IS, _REMOTE_IS = 1, 7, 8
 
 _LOCAL_PORT, _REMOTE_PORT, _LOCAL, _REMOTE = 20, 22, 24, 40
-"""The offsets of the two ends in a message; an IPv4 address is in the first four bytes of
-sixteen."""
+"""The offsets of the ports and the addresses in a message. An IPv4 address is in the first four
+bytes of sixteen.
+"""
 _STATE, _USER = 17, 80
 """The offsets of the state and the owner."""
 _ATTRIBUTES: Final = 88
@@ -64,33 +74,35 @@ Address = IPv4Address | IPv6Address
 
 
 class TcpActivity(NamedTuple):
-    """What the kernel has heard from the client of an established connection."""
+    """The recent activity of the client of an established connection, as the kernel sees it."""
 
     client: Address
     is_unanswered: bool
     """Whether a retransmission or a keepalive probe waits for its acknowledgement."""
     silent_s: float
+    """The time since the client's last segment of any kind."""
     idle_s: float
-    """The times since the client's last segment of any kind, and since its last data."""
+    """The time since the client's last segment with data."""
     segments: int
     """The number of segments with data that the client has sent."""
 
 
 def activity_at(addresses: Collection[Address], ports: Collection[int]) -> Iterator[TcpActivity]:
     """Yield the activity of each connection to these addresses and ports of this machine."""
-    for family, length, program in _queries(addresses, ports):
-        for answer in _ask(family, _ESTABLISHED, program, extensions=1 << _INET_DIAG_INFO - 1):
+    for family, address_bytes, program in _queries(addresses, ports):
+        # Bit n - 1 of `extensions` requests the attribute of type n, which here is `tcp_info`.
+        for reply in _ask(family, _ESTABLISHED, program, extensions=1 << (_INET_DIAG_INFO - 1)):
             start = 0
-            while start < len(answer):
-                size, *_ = _HEADER.unpack_from(answer, start)
-                message = answer[start : start + size]
+            while start < len(reply):
+                size, *_ = _HEADER.unpack_from(reply, start)
+                message = reply[start : start + size]
                 start += size
                 tcp_info = _attribute(message, _INET_DIAG_INFO)
                 if len(tcp_info) < _TCP_INFO.size:
                     continue
                 retransmits, probes, data_ms, ack_ms, segments = _TCP_INFO.unpack_from(tcp_info)
                 yield TcpActivity(
-                    client=ip_address(message[_REMOTE : _REMOTE + length]),
+                    client=ip_address(message[_REMOTE : _REMOTE + address_bytes]),
                     is_unanswered=bool(retransmits or probes),
                     silent_s=min(data_ms, ack_ms) / 1_000,
                     idle_s=data_ms / 1_000,
@@ -121,44 +133,51 @@ def recent_clients(addresses: Collection[Address], port: int) -> set[Address]:
     local one does, as both of its ends are listed.
     """
     sample = next(connections_to(addresses, [port], states=_ACCEPTED), frozenset[bytes]())
-    clients = {ip_address(each[len(each) // 2 : -2]) for each in sample}
-    for family, length, program in _queries(addresses, [port], at_remote_end=True):
-        answer = next(_ask(family, _ACCEPTED, program), b"")
-        clients.update(map(ip_address, _read(answer, range(_LOCAL, _LOCAL + length))))
+    # The second half of a connection is the client's address, followed by two bytes of port.
+    clients = {ip_address(connection[len(connection) // 2 : -2]) for connection in sample}
+
+    # Add the clients on this machine, for whose sockets our port is the remote end.
+    for family, address_bytes, program in _queries(addresses, [port], at_remote_end=True):
+        reply = next(_ask(family, _ACCEPTED, program), b"")
+        clients.update(map(ip_address, _read(reply, range(_LOCAL, _LOCAL + address_bytes))))
     return clients
 
 
 def connections_to(
     addresses: Collection[Address], ports: Collection[int], *, states: int = _ESTABLISHED
 ) -> Iterator[frozenset[bytes]]:
-    """Yield the connections to these addresses and ports of this machine, in portions.
+    """Yield the connections to these addresses and ports of this machine, in batches.
 
-    Each is the local address and port, and those of the client, as a packet has them: 12 bytes for
-    IPv4, 36 for IPv6. A portion has some 250, for which the kernel takes a fraction of a
-    millisecond. Connections that open or close meanwhile may be listed or not. `states` has a bit
-    for each TCP state to include.
+    Each connection is the local address and port, then those of the client, in network byte order:
+    12 bytes for IPv4, 36 for IPv6. A batch has some 250 connections, for which the kernel takes a
+    fraction of a millisecond. Connections that open or close meanwhile may be listed or not.
+    `states` has a bit for each TCP state to include.
     """
-    for family, length, program in _queries(addresses, ports):
-        places = (
-            *range(_LOCAL, _LOCAL + length),
+    for family, address_bytes, program in _queries(addresses, ports):
+        offsets = (
+            *range(_LOCAL, _LOCAL + address_bytes),
             *(_LOCAL_PORT, _LOCAL_PORT + 1),
-            *range(_REMOTE, _REMOTE + length),
+            *range(_REMOTE, _REMOTE + address_bytes),
             *(_REMOTE_PORT, _REMOTE_PORT + 1),
         )
-        for answer in _ask(family, states, program):
-            yield _read(answer, places)
+        for reply in _ask(family, states, program):
+            yield _read(reply, offsets)
 
 
 def _queries(
     addresses: Collection[Address], ports: Collection[int], *, at_remote_end: bool = False
 ) -> Iterator[tuple[int, int, bytes]]:
     """Yield each family to ask for, with the length of its addresses and the kernel's filter."""
-    test = _REMOTE_IS if at_remote_end else _LOCAL_IS
+    comparison = _REMOTE_IS if at_remote_end else _LOCAL_IS
     # One family at a time: `bind_tcp` accepts no IPv4 client at an IPv6 address.
-    for family, version, length in ((socket.AF_INET, 4, 4), (socket.AF_INET6, 6, 16)):
-        there = [each for each in addresses if each.version == version]
-        if there and ports:
-            yield family, length, _filter(there, sorted(ports)[:PORTS_MAX], test)
+    for family, version, address_bytes in ((socket.AF_INET, 4, 4), (socket.AF_INET6, 6, 16)):
+        family_addresses = [address for address in addresses if address.version == version]
+        if family_addresses and ports:
+            yield (
+                family,
+                address_bytes,
+                _filter(family_addresses, sorted(ports)[:PORTS_MAX], comparison),
+            )
 
 
 def owner_of(local: tuple[str, int], remote: tuple[str, int]) -> int | None:
@@ -171,79 +190,93 @@ def owner_of(local: tuple[str, int], remote: tuple[str, int]) -> int | None:
     """
     source, destination = (ip_address(host.partition("%")[0]) for host, _ in (local, remote))
     family = socket.AF_INET if source.version == 4 else socket.AF_INET6
-    ends = *map(socket.htons, (local[1], remote[1])), source.packed, destination.packed
-    request = _ONE.pack(family, socket.IPPROTO_TCP, 0, 0, *ends, 0, _ANY_COOKIE, _ANY_COOKIE)
-    answer = next(_answers(_REQUEST_ONE, request))
-    user, inode = _OWNER.unpack_from(answer, _USER)
-    return int(user) if inode and answer[_STATE] in HELD else None
+    endpoints = *map(socket.htons, (local[1], remote[1])), source.packed, destination.packed
+    # The zeros stand for: no extensions, no states, and any interface.
+    request = _ONE.pack(family, socket.IPPROTO_TCP, 0, 0, *endpoints, 0, _ANY_COOKIE, _ANY_COOKIE)
+    reply = next(_answers(_REQUEST_ONE, request))
+    user, inode = _OWNER.unpack_from(reply, _USER)
+    return int(user) if inode and reply[_STATE] in HELD else None
 
 
-def _filter(addresses: Collection[Address], ports: Collection[int], test: int) -> bytes:
+def _filter(addresses: Collection[Address], ports: Collection[int], comparison: int) -> bytes:
     """Return the kernel's filter for connections to one of the addresses and one of the ports."""
-    at_port = _any([_END.pack(socket.AF_UNSPEC, 0, port) for port in ports], test, before=b"")
-    return _any(
-        [
-            _END.pack(
-                socket.AF_INET if each.version == 4 else socket.AF_INET6, each.max_prefixlen, -1
+    port_operands = [_END.pack(socket.AF_UNSPEC, 0, port) for port in ports]
+    port_filter = _any(port_operands, comparison, before=b"")
+    address_operands = [
+        _END.pack(
+            socket.AF_INET if address.version == 4 else socket.AF_INET6, address.max_prefixlen, -1
+        )
+        + address.packed
+        for address in addresses
+    ]
+    return _any(address_operands, comparison, before=port_filter)
+
+
+def _any(operands: Sequence[bytes], comparison: int, *, before: bytes) -> bytes:
+    """Return filter code that requires `comparison` to hold for one of `operands`.
+
+    If it does, the filter continues with the code in `before`.
+    """
+    code = b""
+    # The code is built backwards, because each jump needs the length of what follows.
+    for operand in reversed(operands):
+        size = _STEP.size + len(operand)
+        if code:
+            # A match jumps over the remaining comparisons; a mismatch goes on to the next one.
+            jump_on_match = _STEP.pack(_JUMP, _STEP.size, _STEP.size + len(code))
+            code = (
+                _STEP.pack(comparison, size, size + len(jump_on_match))
+                + operand
+                + jump_on_match
+                + code
             )
-            + each.packed
-            for each in addresses
-        ],
-        test,
-        before=at_port,
-    )
-
-
-def _any(ends: Sequence[bytes], test: int, *, before: bytes) -> bytes:
-    """Return filter code that requires `test` to hold for one of `ends`, and then `before`."""
-    steps = b""
-    for end in reversed(ends):
-        size = _STEP.size + len(end)
-        if steps:
-            found = _STEP.pack(_JUMP, _STEP.size, _STEP.size + len(steps))
-            steps = _STEP.pack(test, size, size + len(found)) + end + found + steps
         else:
-            steps = _STEP.pack(test, size, size + len(before) + 4) + end
-    return steps + before
+            # If the last comparison fails too, jump 4 bytes past the end, which rejects.
+            code = _STEP.pack(comparison, size, size + len(before) + 4) + operand
+    return code + before
 
 
 def _ask(family: int, states: int, program: bytes, *, extensions: int = 0) -> Iterator[bytes]:
-    """Yield the kernel's lists of connections for which its `program` is true."""
+    """Request the connections that pass the filter `program`, and yield the kernel's replies."""
     body = _REQUEST.pack(family, socket.IPPROTO_TCP, extensions, states)
     body += _ATTRIBUTE.pack(_ATTRIBUTE.size + len(program), _BYTECODE) + program
     return _answers(_REQUEST_DUMP, body)
 
 
 def _answers(flags: int, body: bytes) -> Iterator[bytes]:
-    """Yield the kernel's messages, several at a time; it prepares more while these are read."""
+    """Send a request, and yield the kernel's replies, each of which may hold several messages.
+
+    The kernel prepares more replies while these are read.
+    """
     size = _HEADER.size + len(body)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
         kernel.send(_HEADER.pack(size, _SOCK_DIAG_BY_FAMILY, flags, 1, 0) + body)
         while True:
-            answer = kernel.recv(ANSWER_BYTES_MAX)
-            _, kind, *_ = _HEADER.unpack_from(answer)
+            reply = kernel.recv(ANSWER_BYTES_MAX)
+            _, kind, *_ = _HEADER.unpack_from(reply)
             if kind == _NLMSG_ERROR:
-                code = -struct.unpack_from("=i", answer, _HEADER.size)[0]
+                code = -struct.unpack_from("=i", reply, _HEADER.size)[0]
                 raise OSError(code, os.strerror(code))
             if kind == _NLMSG_DONE:
                 return
-            yield answer
+            yield reply
 
 
-def _read(answer: bytes, places: Sequence[int]) -> frozenset[bytes]:
-    """Return the bytes at these offsets of each message, joined."""
-    found: list[Iterator[tuple[bytes]]] = []
-    while answer:
-        size, kind, *_ = _HEADER.unpack_from(answer)
-        count = len(answer) // size
-        # All messages usually have the same length and type, and then are read by column, not one
-        # by one.
-        if any(answer[at::size] != answer[at : at + 1] * count for at in range(6)):
+def _read(reply: bytes, offsets: Sequence[int]) -> frozenset[bytes]:
+    """Return for each message in `reply` its bytes at the offsets `offsets`, joined."""
+    records: list[Iterator[tuple[bytes]]] = []
+    while reply:
+        size, kind, *_ = _HEADER.unpack_from(reply)
+        count = len(reply) // size
+        # Usually all messages have the same length and type, which are their first six bytes. They
+        # are then read by column, with one slice for each offset. Otherwise take only the first
+        # message.
+        if any(reply[offset::size] != reply[offset : offset + 1] * count for offset in range(6)):
             count = 1
         if kind == _SOCK_DIAG_BY_FAMILY:
-            columns = bytearray(count * len(places))
-            for number, at in enumerate(places):
-                columns[number :: len(places)] = answer[at : count * size : size]
-            found.append(struct.iter_unpack(f"{len(places)}s", columns))
-        answer = answer[count * size :]
-    return frozenset(chain.from_iterable(chain.from_iterable(found)))
+            columns = bytearray(count * len(offsets))
+            for column, offset in enumerate(offsets):
+                columns[column :: len(offsets)] = reply[offset : count * size : size]
+            records.append(struct.iter_unpack(f"{len(offsets)}s", columns))
+        reply = reply[count * size :]
+    return frozenset(chain.from_iterable(chain.from_iterable(records)))

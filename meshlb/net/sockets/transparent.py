@@ -1,9 +1,9 @@
-"""Sends UDP datagrams from a client's address and port, for a pool with `transparent`.
+"""Sends UDP datagrams from a client's address and port, for a pool with the option `transparent`.
 
 A UDP socket cannot be bound to a client's port while a wildcard socket has that port, and many
 devices send from the port that they send to, such as 514. So one raw socket sends for all clients.
-This module writes the UDP header; the kernel adds the IP header, and fragments the packet.
-Takes CAP_NET_RAW.
+This module writes the UDP header; the kernel adds the IP header, and fragments the packet. This
+needs CAP_NET_RAW.
 """
 
 import ipaddress
@@ -23,9 +23,12 @@ _IPV6_TRANSPARENT: Final = 75
 """Constants of Linux that Python does not define."""
 
 _UNUSED_GROUPS: Final = {socket.AF_INET: "224.0.0.0", socket.AF_INET6: "ff0e::"}
-"""Reserved multicast addresses. An unbound raw socket would get a copy of all incoming UDP."""
+"""Reserved multicast addresses, to which the raw socket is bound. Unbound, it would get a copy of
+all incoming UDP.
+"""
 
 _HEADER: Final = struct.Struct("!4H")
+"""The UDP header: source port, destination port, length and checksum."""
 
 
 class Envelope(NamedTuple):
@@ -34,6 +37,7 @@ class Envelope(NamedTuple):
     backend: Source
     """The backend's address with port 0, as a raw socket expects it."""
     client: Ancillary
+    """The ancillary data that makes the client's IP address the source."""
     client_port: int
     backend_port: int
     partial_sum: int
@@ -41,7 +45,11 @@ class Envelope(NamedTuple):
 
 
 def envelope_for(client: Source, backend: Source) -> Envelope | None:
-    """Return a flow's envelope; None if no packet with the client's address can reach `backend`."""
+    """Return the headers for the datagrams from `client` to `backend`.
+
+    The result is None if no packet with the client's address can reach the backend.
+    """
+    # The IP versions have to match. An IPv4 address is a tuple of two, an IPv6 address of four.
     if len(client) != len(backend) or is_mapped(backend[0]):
         return None
     if _is_loopback(client[0]) and not _is_loopback(backend[0]):
@@ -52,9 +60,12 @@ def envelope_for(client: Source, backend: Source) -> Envelope | None:
     if family == socket.AF_INET and client[0] == backend[0] and not _is_local(backend):
         return None
     source = socket.inet_pton(family, client[0])
+    # An unspecified or link-local address is of no use as a source.
     if not any(source) or client[0].startswith(("fe80:", "169.254.")):
         return None
+
     addresses = int.from_bytes(source + socket.inet_pton(family, backend[0]))
+    # Modulo 0xFFFF, a number equals the sum of its 16-bit words.
     partial_sum = (addresses + client[1] + backend[1] + socket.IPPROTO_UDP) % 0xFFFF
     target: Source = (backend[0], 0) if len(backend) == 2 else (backend[0], 0, 0, backend[3])
     return Envelope(target, sending_from(source), client[1], backend[1], partial_sum)
@@ -78,7 +89,8 @@ def _is_local(backend: Source) -> bool:
     """Return whether `backend` is on this machine."""
     host = backend[0]
     family = family_of(host)
-    # This sends nothing. A `bind` alone would succeed for any address under ip_nonlocal_bind.
+    # An address is local if the kernel uses it as the source for packets to itself. Connecting
+    # sends nothing. A `bind` alone would succeed for any address under ip_nonlocal_bind.
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
         if family == socket.AF_INET:  # IPv6 prefers the destination as its source anyway.
             sock.bind((host, 0))
@@ -109,13 +121,14 @@ def open_raw(family: socket.AddressFamily) -> socket.socket:
     return sock
 
 
-def send_in_envelope(sock: socket.socket, envelope: Envelope, datagram: bytearray) -> None:
+def send_in_envelope(sock: socket.socket, headers: Envelope, datagram: bytearray) -> None:
     """Send `datagram` through a socket of `open_raw`, or raise `OSError`."""
     length = _HEADER.size + len(datagram)
     # Modulo 0xFFFF, a number equals the sum of its 16-bit words.
     words = int.from_bytes(datagram)
     if length % 2:
-        words <<= 8
-    checksum = 0xFFFF - (envelope.partial_sum + 2 * length + words) % 0xFFFF
-    header = _HEADER.pack(envelope.client_port, envelope.backend_port, length, checksum)
-    sock.sendmsg([header, datagram], envelope.client, 0, envelope.backend)
+        words <<= 8  # Pad the datagram to a whole number of words.
+    # The length counts twice: in the UDP header, and in the pseudo-header of RFC 768.
+    checksum = 0xFFFF - (headers.partial_sum + 2 * length + words) % 0xFFFF
+    header = _HEADER.pack(headers.client_port, headers.backend_port, length, checksum)
+    sock.sendmsg([header, datagram], headers.client, 0, headers.backend)

@@ -34,6 +34,7 @@ _MEMINFO = struct.Struct("=9I")
 """The kernel's counters for a socket; the last one counts dropped datagrams."""
 
 _IPV4_INFO = struct.Struct("=i4s4s")
+"""A `struct in_pktinfo`: the interface index, the local address, and the header's destination."""
 _SOCKADDR_IN = struct.Struct("=HH4s8x")
 _SOCKADDR_IN6 = struct.Struct("=HH4x16sI")
 _INFO_BYTES = socket.CMSG_SPACE(20)
@@ -42,7 +43,7 @@ Ancillary = list[tuple[int, int, bytes]]
 """Ancillary data, as `recvmsg` returns and `sendmsg` takes it."""
 
 Source = tuple[str, int] | tuple[str, int, int, int]
-"""An address as the socket module returns it."""
+"""An address as the socket module returns it: a tuple of two for IPv4, and of four for IPv6."""
 
 
 class NoLocalPortError(UpstreamError):
@@ -95,11 +96,11 @@ def receive(sock: socket.socket, buffer: bytearray) -> tuple[int, Source, Ancill
         OSError: the kernel reports another error.
     """
     size, ancillary, _, source = sock.recvmsg_into([buffer], _INFO_BYTES)
-    return size, source, [_answering(*each) for each in ancillary]
+    return size, source, [_answering(*message) for message in ancillary]
 
 
 def _answering(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:
-    """Turn the destination address of a datagram into the source address of the reply."""
+    """Turn the ancillary data of a received datagram into the one that sets the reply's source."""
     if level == socket.IPPROTO_IP:
         _, local, _ = _IPV4_INFO.unpack(value)
         value = _IPV4_INFO.pack(0, local, bytes(4))
@@ -113,23 +114,26 @@ def sending_from(packed_host: bytes) -> Ancillary:
     return [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, packed_host + bytes(4))]
 
 
-def answering_host(answering: Ancillary) -> str:
-    """Return the IP address from which replies leave; empty if the socket is bound to one."""
-    if not answering:
+def answering_host(reply_ancillary: Ancillary) -> str:
+    """Return the IP address from which replies leave, given the ancillary data from `receive`.
+
+    The result is empty if there is no such data, because the socket is bound to one address.
+    """
+    if not reply_ancillary:
         return ""
-    level, _, value = answering[0]
+    level, _, value = reply_ancillary[0]
     if level == socket.IPPROTO_IP:
         return socket.inet_ntoa(_IPV4_INFO.unpack(value)[1])
     return socket.inet_ntop(socket.AF_INET6, value[:16])
 
 
-def pack_address_pair(source: Source, answering: Ancillary) -> bytes:
+def pack_address_pair(source: Source, reply_ancillary: Ancillary) -> bytes:
     """Return the addresses from `receive` in the kernel's form: a sockaddr, then a pktinfo."""
     family = socket.AF_INET if len(source) == 2 else socket.AF_INET6
-    form = _SOCKADDR_IN if len(source) == 2 else _SOCKADDR_IN6
+    layout = _SOCKADDR_IN if len(source) == 2 else _SOCKADDR_IN6
     host = socket.inet_pton(family, source[0])
-    packed = form.pack(family, socket.htons(source[1]), host, *source[3:])
-    return packed + answering[0][2] if answering else packed
+    packed = layout.pack(family, socket.htons(source[1]), host, *source[3:])
+    return packed + reply_ancillary[0][2] if reply_ancillary else packed
 
 
 def unpack_address_pair(address_pair: bytes) -> tuple[Source, Ancillary]:
@@ -137,12 +141,13 @@ def unpack_address_pair(address_pair: bytes) -> tuple[Source, Ancillary]:
     family, port, host = _SOCKADDR_IN.unpack_from(address_pair)
     if family == socket.AF_INET:
         source: Source = socket.inet_ntoa(host), socket.ntohs(port)
-        answering = socket.IPPROTO_IP, _IP_PKTINFO, address_pair[_SOCKADDR_IN.size :]
+        pktinfo = socket.IPPROTO_IP, _IP_PKTINFO, address_pair[_SOCKADDR_IN.size :]
     else:
         _, _, host, scope = _SOCKADDR_IN6.unpack_from(address_pair)
         source = socket.inet_ntop(family, host), socket.ntohs(port), 0, scope
-        answering = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, address_pair[_SOCKADDR_IN6.size :]
-    return source, [answering] if answering[2] else []
+        pktinfo = socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, address_pair[_SOCKADDR_IN6.size :]
+    # The pktinfo is empty for a socket that is bound to one address.
+    return source, [pktinfo] if pktinfo[2] else []
 
 
 def open_udp(address: Address) -> socket.socket:
