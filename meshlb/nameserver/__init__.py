@@ -1,5 +1,5 @@
 """A small authoritative name server, which only knows the names that are delegated to the nodes.
 
-Owns the messages, the sockets, and the limits that keep others from using it for attacks. The
-caller decides to which addresses a name leads.
+This package has the DNS messages, the sockets, and the rate limits that keep others from using it
+for amplification attacks. The caller decides which addresses a name resolves to.
 """

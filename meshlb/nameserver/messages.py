@@ -1,15 +1,15 @@
-"""Reads DNS questions, and writes the answers.
+"""Parses DNS queries, and builds the answers of the authoritative name server.
 
 Each delegated name is a zone of its own, with addresses, a SOA record and NS records at its apex
-(*top*) and nothing below, apart from the TXT records of ACME challenges. So questions for other
-types get an empty answer, and other names below do not exist. Everything else is refused. A message
-that is not a question gets no answer, so two servers never answer each other.
+and nothing below, apart from the TXT records of ACME challenges. So queries for other types get an
+empty answer, and other names below do not exist. Everything else is refused. A message that is
+itself a response gets no answer, so two servers never answer each other.
 
-Anybody can send questions, so the parser reads only the question and EDNS, and uses dnspython only
+Anybody can send queries, so the parser reads only the question and EDNS, and uses dnspython only
 for names.
 
-RFC 1035, RFC 2308 (empty answers), RFC 6891 (EDNS), RFC 8020 (names that do not exist), RFC 8482
-(questions for any type), RFC 9619 (one question a message).
+See RFC 1035, RFC 2308 (empty answers), RFC 6891 (EDNS), RFC 8020 (names that do not exist), RFC
+8482 (queries for any type), and RFC 9619 (one question in each message).
 """
 
 import enum
@@ -32,8 +32,9 @@ import dns.wire
 from dns.rdatatype import RdataType
 
 QUESTION_BYTES_MAX: Final = 1_232
-"""The longest question, which has at most 271 bytes without EDNS, and few more with it. A longer
-message is malformed."""
+"""The longest query that is accepted; a longer message counts as malformed. A query has at most 271
+bytes without EDNS, and few more with it.
+"""
 
 DATAGRAM_BYTES_MAX: Final = 1_232
 """The longest answer over UDP, whatever the client accepts: datagrams of this size pass every
@@ -43,7 +44,7 @@ DATAGRAM_BYTES: Final = 512
 """The length of an answer that every client accepts."""
 
 RECORDS_MAX: Final = 4
-"""The most records after the question. One is used, for EDNS, and clients may add a signature."""
+"""The most additional records in a query. EDNS uses one, and clients may add a signature."""
 
 ADDRESSES_MAX: Final = 8
 """The most addresses in an answer, so that it fits into the shortest datagram and is of little use
@@ -60,8 +61,9 @@ TCP_BYTES_MAX: Final = 65_535
 
 _HEADER: Final = struct.Struct("!HHHHHH")
 _EMPTY: Final = bytes(_HEADER.size - 4)
+"""The four section counts of a header, all zero."""
 _ANSWER_FLAG: Final = 0x80
-"""Marks a message as an answer, in the third byte."""
+"""The QR bit in the third byte of the header, which marks a message as a response."""
 
 _REFUSED_TYPES: Final = frozenset(
     (
@@ -79,7 +81,7 @@ class DnsOutcome(enum.StrEnum):
     NO_DATA = "no-data"
     """The name has no record of the type."""
     NO_NAME = "no-name"
-    """Nothing exists below a delegated name."""
+    """The name is below a delegated name, and does not exist (NXDOMAIN)."""
     REFUSED = "refused"
     """The name is not delegated to this server."""
     UNSERVED = "unserved"
@@ -88,10 +90,11 @@ class DnsOutcome(enum.StrEnum):
     UNSUPPORTED = "unsupported"
     """It is not a query, or has another version of EDNS."""
     BY_TCP = "by-tcp"
-    """The client was asked to retry over TCP: its network has asked too much, or the answer is too
-    long."""
+    """The answer was truncated, so that the client retries over TCP: its network has exceeded the
+    rate limit, or the answer is too long.
+    """
     DROPPED = "dropped"
-    """It got no answer, because the client's network has asked too much."""
+    """The query got no answer, because the client's network has exceeded the rate limit."""
     FAILED = "failed"
     """This program had an internal error."""
     IGNORED = "ignored"
@@ -99,7 +102,7 @@ class DnsOutcome(enum.StrEnum):
 
 
 class Edns(NamedTuple):
-    """What a client says about itself in EDNS."""
+    """The EDNS parameters of a query: the client's UDP size limit, version and DO bit."""
 
     payload_bytes: int
     version: int
@@ -110,6 +113,7 @@ class DnsQuestion(NamedTuple):
     """A question, with the name in the client's own upper and lower case."""
 
     number: int
+    """The id of the query, which the answer repeats."""
     is_recursive: bool
     name: dns.name.Name
     kind: RdataType
@@ -122,38 +126,43 @@ class MalformedError(ValueError):
 
 
 def read(wire: bytes) -> DnsQuestion:
-    """Return the question in a message that has a whole header.
+    """Parse a query; `wire` is at least as long as a DNS header.
 
     Raises:
-        MalformedError: it is not a valid question.
+        MalformedError: it is not a valid query.
     """
     try:
         if len(wire) > QUESTION_BYTES_MAX:
             raise MalformedError("too long")
         parser = dns.wire.Parser(wire)
-        number, flags, questions, answers, authorities, others = parser.get_struct("!HHHHHH")
-        if (questions, answers, authorities) != (1, 0, 0) or others > RECORDS_MAX:
+        message_id, flags, questions, answers, authorities, additionals = parser.get_struct(
+            "!HHHHHH"
+        )
+        if (questions, answers, authorities) != (1, 0, 0) or additionals > RECORDS_MAX:
             raise MalformedError("expected exactly one question")
         name = parser.get_name()
-        kind, rdclass = parser.get_struct("!HH")
+        rdtype, rdclass = parser.get_struct("!HH")
+
         edns = None
-        for _ in range(others):
+        for _ in range(additionals):
             owner = parser.get_name()
-            record, size, more, length = parser.get_struct("!HHIH")
+            record_type, class_field, ttl_field, length = parser.get_struct("!HHIH")
             parser.get_bytes(length)
-            if record == RdataType.OPT:
+            if record_type == RdataType.OPT:
                 if edns is not None or owner != dns.name.root:
                     raise MalformedError("a misplaced or repeated EDNS record")
-                edns = Edns(size, more >> 16 & 0xFF, bool(more & dns.flags.DO))
+                # An OPT record has the UDP size in its class field, and the version and flags in
+                # its TTL.
+                edns = Edns(class_field, ttl_field >> 16 & 0xFF, bool(ttl_field & dns.flags.DO))
         if parser.remaining():
             raise MalformedError("extra bytes after the question")
     except dns.exception.DNSException as error:
         raise MalformedError(str(error)) from error
     return DnsQuestion(
-        number,
+        message_id,
         bool(flags & dns.flags.RD),
         name,
-        RdataType.make(kind),
+        RdataType.make(rdtype),
         dns.rdataclass.RdataClass.make(rdclass),
         edns,
     )
@@ -170,15 +179,22 @@ class Zones:
         ttl_s: int,
         texts: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
-        """Serve `names`. `texts` maps names to TXT records; a name exists even with none."""
+        """Serve each of `names` as a zone.
+
+        Args:
+            nameservers: the host names for the NS records; the first one is also in the SOA record.
+            ttl_s: the TTL of addresses, and of empty answers.
+            texts: the TXT records by name. A name in it exists even if it has no record.
+        """
         self.ttl_s = ttl_s
-        self.texts = {dns.name.from_text(name): each for name, each in (texts or {}).items()}
+        self.texts = {dns.name.from_text(name): values for name, values in (texts or {}).items()}
         self._names = {dns.name.from_text(name) for name in names}
         self._existing = {
             dns.name.Name(name.labels[start:])
             for name in (*self._names, *self.texts)
             for start in range(len(name))
         }
+        """The names that have records, and all of their parents (RFC 8020)."""
         self._depths = sorted({len(name) for name in self._names}, reverse=True)
         """The numbers of labels that delegated names have, the largest first."""
         self._nameservers = tuple(f"{name}." for name in nameservers)
@@ -187,39 +203,44 @@ class Zones:
         """Return the apex of the zone with `name`, in the query's letter case; None if unknown."""
         for depth in self._depths:
             if depth <= len(name):
-                top = dns.name.Name(name.labels[-depth:])
-                if top in self._names:
-                    return top
+                apex = dns.name.Name(name.labels[-depth:])
+                if apex in self._names:
+                    return apex
         return None
 
     def exists(self, name: dns.name.Name) -> bool:
         """Return whether `name`, or a name below it, can have records."""
         return name in self._existing
 
-    def soa(self, top: dns.name.Name) -> dns.rrset.RRset:
+    def soa(self, apex: dns.name.Name) -> dns.rrset.RRset:
         """Return the SOA record, which tells how long clients may remember an empty answer."""
-        first = self._nameservers[0]
-        # Nobody copies these zones, so the serial never changes.
-        text = f"{first} hostmaster.{top.to_text()} 1 3600 600 86400 {self.ttl_s}"
-        return _records(top, RdataType.SOA, self.ttl_s, [text.lower()])
+        primary = self._nameservers[0]
+        # The numbers are serial, refresh, retry, expire and minimum TTL. No secondary server copies
+        # these zones, so the serial never changes.
+        text = f"{primary} hostmaster.{apex.to_text()} 1 3600 600 86400 {self.ttl_s}"
+        return _records(apex, RdataType.SOA, self.ttl_s, [text.lower()])
 
-    def nameservers(self, top: dns.name.Name) -> dns.rrset.RRset:
+    def nameservers(self, apex: dns.name.Name) -> dns.rrset.RRset:
         """Return the NS records."""
-        return _records(top, RdataType.NS, NS_TTL_S, self._nameservers)
+        return _records(apex, RdataType.NS, NS_TTL_S, self._nameservers)
 
 
 Addresses = Callable[[int], Sequence[str] | None]
-"""Returns the addresses for a client in the order of the answer. The argument is the IP version, 4
-or 6. None if no node serves clients."""
+"""A function that is called with an IP version, 4 or 6, and returns the addresses of that version
+in the order for the answer; or None if no node serves clients.
+"""
 
 
 def answer(
     wire: bytes, zones: Zones, addresses: Addresses, *, by_tcp: bool, is_too_much: bool = False
 ) -> tuple[DnsOutcome, bytes]:
-    """Return what happened to a message, and the answer, which is empty if there is none.
+    """Answer the DNS message `wire`; return the outcome and the encoded answer.
+
+    The answer is empty if none is to be sent.
 
     Args:
-        is_too_much: only ask the client to retry over TCP.
+        by_tcp: whether the message came over TCP, where answers may be longer.
+        is_too_much: whether to send only a truncated answer, so that the client uses TCP.
     """
     if len(wire) < _HEADER.size or wire[2] & _ANSWER_FLAG:
         return DnsOutcome.IGNORED, b""
@@ -229,19 +250,22 @@ def answer(
         question = read(wire)
     except MalformedError:
         return DnsOutcome.MALFORMED, _head_alone(wire, dns.rcode.FORMERR)
+
     reply = _begin(question)
     if is_too_much:
         reply.flags |= dns.flags.TC
         outcome = DnsOutcome.BY_TCP
     else:
         outcome = _fill(reply, question, zones, addresses)
+
     size_max = TCP_BYTES_MAX if by_tcp else _room(question.edns)
     encoded = reply.to_wire(max_size=size_max, prefer_truncation=True)
-    is_cut = encoded[2] & (dns.flags.TC >> 8)
-    return (DnsOutcome.BY_TCP if is_cut else outcome), encoded
+    is_truncated = encoded[2] & (dns.flags.TC >> 8)  # dnspython sets TC if the answer does not fit.
+    return (DnsOutcome.BY_TCP if is_truncated else outcome), encoded
 
 
 def _room(edns: Edns | None) -> int:
+    """Return the longest UDP answer for a client with these EDNS parameters."""
     if edns is None:
         return DATAGRAM_BYTES
     return min(max(edns.payload_bytes, DATAGRAM_BYTES), DATAGRAM_BYTES_MAX)
@@ -249,11 +273,13 @@ def _room(edns: Edns | None) -> int:
 
 def _head_alone(wire: bytes, rcode: dns.rcode.Rcode) -> bytes:
     """Return a header-only error, which is never longer than the message that it answers."""
+    # Copy the opcode (0x7800) and the RD flag from the query.
     flags = int.from_bytes(wire[2:4], "big") & (0x7800 | dns.flags.RD)
     return wire[:2] + (flags | dns.flags.QR | rcode).to_bytes(2, "big") + _EMPTY
 
 
 def _begin(question: DnsQuestion) -> dns.message.Message:
+    """Return a reply that repeats the question and its flags, and has no records yet."""
     reply = dns.message.QueryMessage(id=question.number)
     reply.flags = dns.flags.QR | (dns.flags.RD if question.is_recursive else 0)
     reply.question = [dns.rrset.RRset(question.name, question.rdclass, question.kind)]
@@ -266,21 +292,25 @@ def _begin(question: DnsQuestion) -> dns.message.Message:
 def _fill(
     reply: dns.message.Message, question: DnsQuestion, zones: Zones, addresses: Addresses
 ) -> DnsOutcome:
-    if question.edns is not None and question.edns.version:
+    """Set the records, the flags and the response code of `reply`; return the outcome."""
+    if question.edns is not None and question.edns.version:  # Only version 0 exists.
         reply.set_rcode(dns.rcode.BADVERS)
         return DnsOutcome.UNSUPPORTED
-    top = zones.top_of(question.name)
-    is_known = question.rdclass == dns.rdataclass.IN and question.kind not in _REFUSED_TYPES
-    if top is None or not is_known:
+
+    apex = zones.top_of(question.name)
+    is_supported = question.rdclass == dns.rdataclass.IN and question.kind not in _REFUSED_TYPES
+    if apex is None or not is_supported:
         reply.set_rcode(dns.rcode.REFUSED)
         return DnsOutcome.REFUSED
+
     if question.kind == RdataType.TXT and (texts := zones.texts.get(question.name)):
         reply.flags |= dns.flags.AA
         reply.answer = [_records(question.name, RdataType.TXT, TXT_TTL_S, texts)]
         return DnsOutcome.ANSWERED
-    if question.name != top:
+    if question.name != apex:
+        # Below the apex there are no other records. The SOA record lets the client cache that.
         reply.flags |= dns.flags.AA
-        reply.authority = [zones.soa(top)]
+        reply.authority = [zones.soa(apex)]
         if zones.exists(question.name):
             return DnsOutcome.NO_DATA
         reply.set_rcode(dns.rcode.NXDOMAIN)
@@ -291,25 +321,28 @@ def _fill(
 def _fill_at_top(
     reply: dns.message.Message, question: DnsQuestion, zones: Zones, addresses: Addresses
 ) -> DnsOutcome:
-    top = question.name
-    found = None
+    """Fill `reply` for a question about the apex of a zone; return the outcome."""
+    apex = question.name
+    rrset = None
     if question.kind == RdataType.SOA:
-        found = zones.soa(top)
+        rrset = zones.soa(apex)
     elif question.kind == RdataType.NS:
-        found = zones.nameservers(top)
-    for kind, version in ((RdataType.A, 4), (RdataType.AAAA, 6)):
-        if found is None and question.kind in (kind, RdataType.ANY):
-            chosen = addresses(version)
-            if chosen is None:
+        rrset = zones.nameservers(apex)
+    # A query for ANY gets only one set of records (RFC 8482): A, or else AAAA.
+    for rdtype, version in ((RdataType.A, 4), (RdataType.AAAA, 6)):
+        if rrset is None and question.kind in (rdtype, RdataType.ANY):
+            ips = addresses(version)
+            if ips is None:
                 reply.set_rcode(dns.rcode.SERVFAIL)
                 return DnsOutcome.UNSERVED
-            if chosen:
-                found = _records(top, kind, zones.ttl_s, chosen[:ADDRESSES_MAX])
+            if ips:
+                rrset = _records(apex, rdtype, zones.ttl_s, ips[:ADDRESSES_MAX])
+
     reply.flags |= dns.flags.AA
-    if found is None:
-        reply.authority = [zones.soa(top)]
+    if rrset is None:
+        reply.authority = [zones.soa(apex)]
         return DnsOutcome.NO_DATA
-    reply.answer = [found]
+    reply.answer = [rrset]
     return DnsOutcome.ANSWERED
 
 
@@ -320,7 +353,7 @@ def _records(
 
 
 RECORDS_KEPT_MAX: Final = 1_024
-"""The records that are remembered, because it takes time to parse them."""
+"""The most parsed records that are cached, because parsing them takes time."""
 
 
 @lru_cache(RECORDS_KEPT_MAX)

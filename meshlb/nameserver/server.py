@@ -1,8 +1,8 @@
-"""Answers DNS questions over UDP and TCP, at any number of addresses.
+"""Answers DNS queries over UDP and TCP, at any number of addresses.
 
-Each of the `TROUBLES` is logged at most once an hour, because anybody can provoke them at will.
-Questions are answered one after the other, in small batches, so a flood of them delays the rest of
-the process only for the time of one batch.
+Queries are answered one after the other, in small batches, so a flood of them delays the rest of
+the process only for the time of one batch. Each kind of problem is logged at most once an hour,
+because anybody can provoke them at will.
 """
 
 import contextlib
@@ -27,24 +27,26 @@ from meshlb.net.sockets.strangers import Disconnect, Strangers
 from meshlb.net.sockets.udp import receive, receive_destinations
 
 PART: Final = "name server"
+"""The name of this component in reports of internal errors."""
 
 ANSWERS_PER_TURN_MAX: Final = 8
-"""The most answers in one turn, which takes some two milliseconds. Then others have their turn."""
+"""The most answers in one batch, which takes some two milliseconds. Then other tasks run."""
 
 DATAGRAMS_PER_TURN_MAX: Final = 64
-"""The most datagrams that are read in one turn, even if few of them get an answer."""
+"""The most datagrams that are read in one batch, even if few of them get an answer."""
 
 CONNECTIONS_MAX: Final = 128
 """The most TCP connections; a further one evicts the connection that has been idle longest."""
 
 IDLE_S: Final = 10.0
-"""The time for a whole question to arrive, and for an answer to be sent (RFC 7766, 6.2.3: some
-seconds)."""
+"""The time for a complete query to arrive, and for an answer to be sent (RFC 7766, 6.2.3: some
+seconds).
+"""
 
 BACKLOG_CONNECTIONS: Final = 128
 
 LOG_EVERY_S: Final = 3_600.0
-"""The time between two log lines about the same kind of trouble."""
+"""The least time between two log lines about the same outcome."""
 
 ECHOING_PORTS: Final = frozenset((0, 7, 13, 17, 19, 37))
 """Ignored source ports: no client uses them, and services such as echo would answer back."""
@@ -63,11 +65,13 @@ TROUBLES: Final = {
         "too many DNS questions from one network: answering it only over TCP",
     ),
 }
-"""The level and the text of the log line for an outcome."""
+"""The log level and the message for each outcome that is logged."""
 
 AnswerQuery = Callable[[bytes, bool, bool], tuple[DnsOutcome, bytes]]
-"""Returns what happened to a message, and the answer. It is called with the message, whether it
-came over TCP, and whether to only ask the client to retry over TCP."""
+"""A function that returns the outcome of a DNS message, and the encoded answer. It is called with
+the message, whether that came over TCP, and whether to send only a truncated answer because of the
+rate limit.
+"""
 
 log = structlog.get_logger("meshlb.dns")
 
@@ -84,7 +88,10 @@ class NameServer:
         self._find_answer = answer
         self._limits = ResponseRateLimiter()
         self._turn = trio.Lock()
+        """The lock for answering a batch, so that all sockets together answer one batch at a time.
+        """
         self._connections = Strangers(CONNECTIONS_MAX)
+        """The TCP connections, longest idle first; adding one beyond the limit evicts that one."""
         self._throttle = LogThrottle(LOG_EVERY_S)
         self.outcomes: Counter[str] = Counter()
 
@@ -98,6 +105,7 @@ class NameServer:
                     nursery.start_soon(keep_running, PART, self._serve_datagrams, sock)
 
     def _count(self, outcome: DnsOutcome, client: str) -> None:
+        """Count the outcome of a message, and log it if it is a problem that is due for a line."""
         self.outcomes[outcome] += 1
         if outcome in TROUBLES and self._throttle.due(trio.current_time(), outcome):
             level, event = TROUBLES[outcome]
@@ -106,7 +114,7 @@ class NameServer:
     def _answer(
         self, wire: bytes, client: str, *, by_tcp: bool, is_too_much: bool = False
     ) -> bytes:
-        """Return the answer to a message; an internal error costs only this answer."""
+        """Return the answer to a message, or b"" if there is none, as after an internal error."""
         try:
             outcome, reply = self._find_answer(wire, by_tcp, is_too_much)
         except Exception:
@@ -119,11 +127,11 @@ class NameServer:
     # UDP ---------------------------------------------------------------------------------
 
     async def _serve_datagrams(self, bound: socket.socket) -> None:
-        buffer = bytearray(QUESTION_BYTES_MAX + 1)
+        buffer = bytearray(QUESTION_BYTES_MAX + 1)  # The extra byte reveals a longer datagram.
         sock = bound.dup()
         try:
             sock.setblocking(False)
-            receive_destinations(sock)
+            receive_destinations(sock)  # So an answer leaves from the address that was queried.
             while True:
                 await trio.lowlevel.wait_readable(sock)
                 async with self._turn:
@@ -133,25 +141,26 @@ class NameServer:
             sock.close()
 
     def _answer_datagrams(self, sock: socket.socket, buffer: bytearray) -> None:
-        answers = 0
+        """Read and answer one batch of the datagrams that are waiting in `sock`."""
+        answer_count = 0
         for _ in range(DATAGRAMS_PER_TURN_MAX):
             try:
-                size, source, answering = receive(sock, buffer)
+                size, source, ancillary = receive(sock, buffer)
             except BlockingIOError:
                 return
             except OSError:
-                continue  # This is the fate of an earlier answer.
+                continue  # The kernel reports that an earlier answer could not be delivered.
             try:
                 reply = self._reply_to_datagram(bytes(buffer[:size]), source[0], source[1])
             except Exception:
                 report_bug(PART)
                 return
             if reply:
-                answers += 1
-                # Networks lose datagrams, too, so clients ask again.
+                answer_count += 1
+                # A failed send is like a datagram lost in the network: the client asks again.
                 with contextlib.suppress(OSError):
-                    sock.sendmsg([reply], answering, 0, source)
-            if answers >= ANSWERS_PER_TURN_MAX:
+                    sock.sendmsg([reply], ancillary, 0, source)
+            if answer_count >= ANSWERS_PER_TURN_MAX:
                 return
 
     def _reply_to_datagram(self, wire: bytes, client: str, port: int) -> bytes:
@@ -174,6 +183,7 @@ class NameServer:
 
     async def _serve_stream(self, stream: trio.SocketStream) -> None:
         async with stream:
+            # Descriptors are running out, since the kernel gives out the lowest free number.
             if stream.socket.fileno() >= left_to_clients():
                 return
             with trio.CancelScope() as scope, contextlib.suppress(trio.BrokenResourceError):
@@ -189,27 +199,29 @@ class NameServer:
     async def _converse(
         self, stream: trio.SocketStream, disconnect: Disconnect, client: str
     ) -> None:
-        """Answer all questions in their order, even if the client does not wait for the answers."""
+        """Answer the queries of one TCP connection in order, also if the client pipelines them."""
         received = bytearray()
         while True:
             with own_time.move_on_after(IDLE_S) as timeout:
                 while not _has_question(received):
-                    more = await stream.receive_some(_READ_BYTES)
-                    if not more:
+                    chunk = await stream.receive_some(_READ_BYTES)
+                    if not chunk:
                         return
-                    received += more
+                    received += chunk
             if timeout.cancelled_caught or _length(received) > QUESTION_BYTES_MAX:
                 return
+
             async with self._turn:
-                self._connections.add(disconnect)
+                self._connections.add(disconnect)  # It is now the most recently active one.
                 replies = self._reply_to_stream(received, client)
+
             with own_time.move_on_after(IDLE_S) as timeout:
                 await stream.send_all(replies)
             if timeout.cancelled_caught:
                 return
 
     def _reply_to_stream(self, received: bytearray, client: str) -> bytes:
-        """Remove some of the received questions, and return the answers to them."""
+        """Remove one batch of complete queries from `received`, and return their answers."""
         answers = bytearray()
         for _ in range(ANSWERS_PER_TURN_MAX):
             if not _has_question(received) or _length(received) > QUESTION_BYTES_MAX:
@@ -224,12 +236,12 @@ class NameServer:
 
 
 def _length(received: bytearray) -> int:
-    """Return the length of the message at the start; 0 if it has not arrived yet."""
+    """Return the length prefix of the first message; 0 if the prefix has not arrived yet."""
     return int.from_bytes(received[:_LENGTH_BYTES], "big") if len(received) > 1 else 0
 
 
 def _has_question(received: bytearray) -> bool:
-    """Return whether a whole message has arrived, or the length of one that is too long."""
+    """Return whether a complete message has arrived, or the length of one that is too long."""
     length = _length(received)
-    is_whole = len(received) >= _LENGTH_BYTES + length
-    return len(received) >= _LENGTH_BYTES and (is_whole or length > QUESTION_BYTES_MAX)
+    is_complete = len(received) >= _LENGTH_BYTES + length
+    return len(received) >= _LENGTH_BYTES and (is_complete or length > QUESTION_BYTES_MAX)

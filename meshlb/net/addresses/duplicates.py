@@ -1,4 +1,4 @@
-"""Duplicate address detection: finds the machines that use addresses which are about to float."""
+"""Finds other machines that already use an address which is to become a floating (virtual) IP."""
 
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -19,30 +19,33 @@ PROBE_S: Final = 0.4
 async def machines_using(addresses: Sequence[IpInterface]) -> dict[str, str]:
     """Map each IP address for which another machine answers to that machine's MAC address.
 
-    An address is left out if this machine cannot ask: it is in another network, or lacks ARP or
-    CAP_NET_RAW.
+    An address is left out if this machine cannot probe for it: the address is in another network,
+    its interface has no ARP, or this process lacks CAP_NET_RAW.
     """
     try:
         with closing(Interfaces()) as interfaces:
-            places = interfaces_for(addresses, interfaces.addresses())
+            interface_by_ip = interfaces_for(addresses, interfaces.addresses())
     except OSError:
         return {}
-    neighbours = Neighbours()
-    found: dict[str, str] = {}
 
-    async def probe(host: str, index: int) -> None:
+    neighbours = Neighbours()
+    mac_by_ip: dict[str, str] = {}
+
+    async def probe(host: str, interface_index: int) -> None:
         for _ in range(PROBES):
             with suppress(OSError):
-                other = await neighbours.other_with(ip_address(host), index, PROBE_S)
+                other = await neighbours.other_with(ip_address(host), interface_index, PROBE_S)
                 if other is not None and other.has_it:
-                    found[host] = other.hardware_address
+                    mac_by_ip[host] = other.hardware_address
                     return
 
     try:
         async with trio.open_nursery() as nursery:
-            for host, index in places.items():
-                nursery.start_soon(probe, host, index)
+            for host, interface_index in interface_by_ip.items():
+                nursery.start_soon(probe, host, interface_index)
         await trio.to_thread.run_sync(neighbours.close)  # Closing a packet socket blocks.
     finally:
-        neighbours.close()
-    return {host: found[host] for host in places if host in found}
+        neighbours.close()  # After an error or a cancellation; otherwise nothing is left to close.
+    return {
+        host: mac_by_ip[host] for host in interface_by_ip if host in mac_by_ip
+    }  # In the order of `addresses`.

@@ -1,9 +1,12 @@
 """Reads the IP addresses of this machine's network interfaces, and adds and removes floating ones.
 
-Speaks rtnetlink (rtnetlink(7)) with the kernel. An address can be added for a limited time, after
-which the kernel removes it automatically. It is added without a network, so that nothing else on
-the machine depends on it: an IPv4 address with a network would bring routes with it, and its
-removal would also remove the machine's own address if that was set later.
+A floating address is a virtual IP that moves between nodes. This module speaks rtnetlink
+(rtnetlink(7)) with the kernel. An address can be added for a limited time, after which the kernel
+removes it automatically.
+
+An IPv4 address is added as a /32, so that nothing else on the machine depends on it. With a network
+prefix it would bring routes with it, and its removal would also remove the machine's own address if
+that was set later.
 """
 
 import contextlib
@@ -22,14 +25,16 @@ from meshlb.config.values.kinds import IpInterface
 from meshlb.net.sockets.tcp import describe
 
 _HEADER: Final = struct.Struct("=IHHII")
-"""Length, type, flags, number and port of a message."""
+"""`struct nlmsghdr`: the length, type, flags, sequence number and port of a message."""
 _ADDRESS: Final = struct.Struct("=BBBBI")
-"""Family, prefix length, flags, scope and interface."""
+"""`struct ifaddrmsg`: the family, prefix length, flags, scope and interface of an address."""
 _ATTRIBUTE: Final = struct.Struct("=HH")
+"""`struct rtattr`: the length and type of an attribute."""
 _LINK: Final = struct.Struct("=BxHiII")
-"""Family, type, number, flags and changes of an interface."""
+"""`struct ifinfomsg`: the family, type, index, flags and change mask of an interface."""
 _LIFETIMES: Final = struct.Struct("=IIII")
-"""How long the address is preferred and valid, in seconds, and when it was made and changed."""
+"""`struct ifa_cacheinfo`: for how many seconds an address is preferred and valid, and when it was
+created and changed."""
 
 _NLMSG_ERROR: Final = 2
 _NLMSG_DONE: Final = 3
@@ -52,15 +57,17 @@ _IFLA_EXT_MASK: Final = 29
 _SKIP_STATISTICS: Final = 0x8
 
 _ROUTE: Final = struct.Struct("=BBxxxxxxI")
-"""Family and length of the destination, and flags of a route."""
+"""`struct rtmsg`: the family, the prefix length of the destination, and the flags of a route."""
 _RTA_DESTINATION, _RTA_SOURCE, _RTA_INTERFACE, _RTA_GATEWAY = 1, 2, 4, 5
 _FAR_AWAY: Final = (ip_address("203.0.113.254"), ip_address("2001:db8:ffff:ffff::1"))
-"""Addresses that only a default route covers. Nothing is ever sent there."""
+"""An IPv4 and an IPv6 documentation address, which only a default route is expected to cover. Their
+routes are looked up to find the default routes; nothing is sent there.
+"""
 _NO_ROUTE: Final = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EACCES, errno.EINVAL)
-"""The answers for a missing route, and for the types `unreachable`, `prohibit` and `blackhole`."""
+"""The errors for a missing route, and for `unreachable`, `prohibit` and `blackhole` routes."""
 
 _NEIGHBOUR: Final = struct.Struct("=BxxxIHBB")
-"""Family, interface, state, flags and type of a neighbour."""
+"""`struct ndmsg`: the family, interface, state, flags and type of a neighbour."""
 _NDA_DESTINATION, _NDA_HARDWARE_ADDRESS, _NDA_VLAN, _NDA_INTERFACE, _NDA_MASTER = 1, 2, 5, 8, 9
 _ANSWERED: Final = 0x02 | 0x04 | 0x08 | 0x10 | 0x80
 """States of neighbours whose hardware address is known (`NUD_REACHABLE` to `NUD_PERMANENT`)."""
@@ -75,25 +82,27 @@ _IFA_LOCAL: Final = 2
 _IFA_CACHEINFO: Final = 6
 _IFA_FLAGS: Final = 8
 _SECONDARY: Final = 0x01
-"""An IPv4 address that was added after another one with the same network, or a temporary IPv6
-address. The kernel may remove either together with the address that it follows."""
+"""The flag of an IPv4 address that was added after another one with the same network, or of a
+temporary IPv6 address. The kernel may remove either together with the address that it depends on.
+"""
 _DAD_FAILED: Final = 0x08
 _NODAD: Final = 0x02
 """IPv6 only: the address can be used at once, without a second of duplicate address detection."""
 _NOPREFIXROUTE: Final = 0x200
-"""The address adds no route to its network: the interface has one already, which must outlive this
-address."""
+"""IPv6 only: add no route to the address's network. The interface has such a route already, which
+must outlive this address.
+"""
 
 LEASED_S_MAX: Final = 1
 """The longest lifetime that a node gives to a floating address. Addresses from DHCP or from a
 router's advertisement have a lifetime too, but are renewed long before it gets this short."""
 
 ANSWER_BYTES_MAX: Final = 1 << 18
-"""The largest message of the kernel, which splits long lists into several."""
+"""The largest datagram from the kernel, which splits long lists into several."""
 
 NET_ADMIN: Final = 12
 NET_RAW: Final = 13
-"""Capabilities by number (capabilities(7))."""
+"""The numbers of CAP_NET_ADMIN and CAP_NET_RAW (capabilities(7))."""
 
 
 class InterfaceError(Exception):
@@ -104,12 +113,14 @@ class InterfaceAddress(NamedTuple):
     """An address on one of this machine's interfaces."""
 
     interface: int
-    """The number of the interface."""
+    """The index of the interface."""
     address: IpInterface
     is_connected: bool = True
     """Whether other machines can be reached through it: the interface is up and has a link."""
     is_leased: bool = False
-    """Whether a node has added it, as its lifetime shows; the kernel is about to remove it."""
+    """Whether a node has added it as a floating address, as its short lifetime shows. The kernel
+    removes it unless it is renewed.
+    """
     is_secondary: bool = False
     """Whether it may vanish with another address of its network."""
     is_duplicate: bool = False
@@ -124,7 +135,7 @@ class InterfaceAddress(NamedTuple):
 
     @property
     def is_dependable(self) -> bool:
-        """Whether it can be used, and stays if another address is removed."""
+        """Whether it is usable, and does not vanish when another address is removed."""
         return not (self.is_secondary or self.is_duplicate)
 
 
@@ -146,122 +157,149 @@ class BridgePort(NamedTuple):
     """The port at which a bridge has seen a machine."""
 
     interface: int
-    """The number of the port's interface."""
+    """The index of the port's interface."""
     is_virtual: bool
     """Whether that machine may be a virtual machine or container of this one."""
 
 
 def permanent_among(
-    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
+    floating: Sequence[IpInterface], present: Sequence[InterfaceAddress]
 ) -> list[str]:
-    """Return the floating addresses without which this machine would drop out of a network.
+    """Return those of the `floating` addresses that are permanent, which a node must not manage.
 
-    A node must neither remove nor hold such a *permanent* address. With 10.0.0.2/24 and then
-    10.0.0.9/24 on an interface, 10.0.0.2 is permanent. 10.0.0.9 is not, because the machine stays
-    in that network without it. Nor is an address that a node has added, even if it is the last one.
-    `there` are all addresses that the machine has now.
+    An address is permanent if this machine would drop out of a network without it. A node must
+    neither remove it nor hold it as a floating address. With 10.0.0.2/24 and then 10.0.0.9/24 on an
+    interface, 10.0.0.2 is permanent. 10.0.0.9 is not, because the machine stays in that network
+    without it. Nor is an address that a node has added, even if it is the last one.
+
+    `present` are all addresses that the machine has now.
     """
-    hosts = {address.ip for address in floating}
-    unleased = [each for each in there if not each.is_leased]
-    primaries = [each for each in unleased if each.has_network and each.is_dependable]
+    floating_ips = {address.ip for address in floating}
+    unleased = [entry for entry in present if not entry.is_leased]
+    primaries = [entry for entry in unleased if entry.has_network and entry.is_dependable]
 
-    def stays_without(other: InterfaceAddress, listed: InterfaceAddress) -> bool:
-        if other.address.ip not in hosts:
+    def stays_without(other: InterfaceAddress, candidate: InterfaceAddress) -> bool:
+        """Return whether `other` remains on the machine if `candidate` is allowed to float."""
+        if other.address.ip not in floating_ips:
             return True
-        # If both are listed, keep the address that looks more like the machine's own.
-        is_wider = other.address.network.prefixlen < listed.address.network.prefixlen
-        return other.address.ip != listed.address.ip and (is_wider or not listed.is_dependable)
+        # If both are configured to float, keep the address that looks more like the machine's own.
+        is_wider = other.address.network.prefixlen < candidate.address.network.prefixlen
+        return other.address.ip != candidate.address.ip and (
+            is_wider or not candidate.is_dependable
+        )
 
+    # An address is permanent unless another one can replace it, and remains.
     permanent = (
-        str(each.address.ip)
-        for each in unleased
-        if each.address.ip in hosts
+        str(entry.address.ip)
+        for entry in unleased
+        if entry.address.ip in floating_ips
         and not any(
-            _replaces(other, each, unleased) and stays_without(other, each) for other in primaries
+            _replaces(other, entry, unleased) and stays_without(other, entry) for other in primaries
         )
     )
     return list(dict.fromkeys(permanent))
 
 
 def _replaces(
-    other: InterfaceAddress, listed: InterfaceAddress, unleased: Sequence[InterfaceAddress]
+    other: InterfaceAddress, candidate: InterfaceAddress, unleased: Sequence[InterfaceAddress]
 ) -> bool:
-    """Return whether `other` keeps the machine in the network of `listed`; both are `unleased`."""
-    if listed.address.ip not in other.address.network:
+    """Return whether `other` keeps the machine in the network of `candidate`, if that goes.
+
+    `candidate` is configured as a floating address. Both are among `unleased`, the addresses of
+    this machine that no node has added.
+    """
+    if candidate.address.ip not in other.address.network:
         return False
-    if other.interface == listed.interface:
-        # The kernel lists an interface's primary IPv4 addresses oldest first. A wider network that
-        # was there first is the machine's own; a later one is a slip in a copy's prefix.
-        is_older = listed.address.version == 4 and unleased.index(listed) < unleased.index(other)
-        is_wider = listed.address.network.prefixlen < other.address.network.prefixlen
+
+    if other.interface == candidate.interface:
+        # The kernel lists an interface's primary IPv4 addresses oldest first. An address with a
+        # wider network that was there first is the machine's own. If it came later, it is a copy
+        # of the floating address that was added with the wrong prefix.
+        is_ipv4 = candidate.address.version == 4
+        is_older = is_ipv4 and unleased.index(candidate) < unleased.index(other)
+        is_wider = candidate.address.network.prefixlen < other.address.network.prefixlen
         return not (is_older and is_wider)
-    # keepalived may use a separate interface. But an interface's routes go with its last address.
-    if not listed.has_network:
-        # Links do not matter here: a copy on `lo` must not become permanent while one is down.
-        return not listed.has_default_route or any(
-            each.interface == listed.interface
-            and each.address.version == listed.address.version
-            and each.address.ip != listed.address.ip
-            and not each.address.ip.is_link_local
-            for each in unleased
+
+    # The addresses are on different interfaces, as keepalived may set them up. An interface loses
+    # its routes with its last address, so that address has to stay if the default route is there.
+    if not candidate.has_network:
+        # The state of the links is ignored here: a copy of the address on `lo` must not become
+        # permanent just because a link is down.
+        return not candidate.has_default_route or any(
+            sibling.interface == candidate.interface
+            and sibling.address.version == candidate.address.version
+            and sibling.address.ip != candidate.address.ip
+            and not sibling.address.ip.is_link_local
+            for sibling in unleased
         )
-    is_stale = listed.is_connected and not other.is_connected
-    return other.address.ip in listed.address.network and not (listed.has_default_route or is_stale)
+
+    would_lose_link = candidate.is_connected and not other.is_connected
+    return other.address.ip in candidate.address.network and not (
+        candidate.has_default_route or would_lose_link
+    )
 
 
 def _movable(
-    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
+    floating: Sequence[IpInterface], present: Sequence[InterfaceAddress]
 ) -> list[IpInterface]:
-    permanent = permanent_among(floating, there)
+    """Return the `floating` addresses that are not permanent; see `permanent_among`."""
+    permanent = permanent_among(floating, present)
     return [address for address in floating if str(address.ip) not in permanent]
 
 
 def interfaces_for(
-    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
+    floating: Sequence[IpInterface], present: Sequence[InterfaceAddress]
 ) -> dict[str, int]:
     """Map each floating address to the index of the interface in its subnet: `{"10.0.0.9": 2}`.
 
-    Leaves out addresses that are in no network of this machine, and those whose interface has lost
-    its link, as nobody would reach them here. A permanent address is the machine's own.
-    `there` are all addresses that the machine has now.
+    Leave out addresses that are in no network of this machine, and those whose interface has lost
+    its link, as nobody would reach them here. Also leave out the machine's own addresses (see
+    `permanent_among`). `present` are all addresses that the machine has now.
     """
-    floating = _movable(floating, there)
-    hosts = {address.ip for address in floating}
-    own = [
-        each
-        for each in there
-        if each.is_connected and each.address.ip not in hosts and not each.address.is_loopback
+    floating = _movable(floating, present)
+    floating_ips = {address.ip for address in floating}
+    own_addresses = [
+        entry
+        for entry in present
+        if entry.is_connected
+        and entry.address.ip not in floating_ips
+        and not entry.address.is_loopback
     ]
-    places = {}
-    for wanted in floating:
-        networks = [
-            (each.address.network.prefixlen, -each.interface)
-            for each in own
-            if wanted.ip in each.address.network
+
+    interface_by_ip = {}
+    for floating_address in floating:
+        matches = [
+            (entry.address.network.prefixlen, -entry.interface)
+            for entry in own_addresses
+            if floating_address.ip in entry.address.network
         ]
-        if networks:
-            places[str(wanted.ip)] = -max(networks)[1]
-    return places
+        if matches:
+            # The longest prefix wins, and among equal ones the lowest interface index.
+            interface_by_ip[str(floating_address.ip)] = -max(matches)[1]
+    return interface_by_ip
 
 
 def networks_of(
-    floating: Sequence[IpInterface], there: Sequence[InterfaceAddress]
+    floating: Sequence[IpInterface], present: Sequence[InterfaceAddress]
 ) -> dict[str, InterfaceAddress]:
     """Map each subnet with a floating address to this machine's own address there, even if down."""
-    hosts = {address.ip for address in _movable(floating, there)}
+    floating_ips = {address.ip for address in _movable(floating, present)}
+    # Later entries overwrite earlier ones, so an interface with a link wins, and then the lowest
+    # index.
     return {
-        str(each.address.network): each
-        for each in sorted(there, key=lambda each: (each.is_connected, -each.interface))
-        if each.address.ip not in hosts and any(ip in each.address.network for ip in hosts)
+        str(entry.address.network): entry
+        for entry in sorted(present, key=lambda entry: (entry.is_connected, -entry.interface))
+        if entry.address.ip not in floating_ips
+        and any(ip in entry.address.network for ip in floating_ips)
     }
 
 
-def why_no_interface(address: IpInterface, there: Iterable[InterfaceAddress]) -> str:
+def why_no_interface(address: IpInterface, present: Iterable[InterfaceAddress]) -> str:
     """Return the reason why `interfaces_for` leaves an address out."""
-    for each in there:
-        if address.ip in each.address.network and address.ip != each.address.ip:
+    for entry in present:
+        if address.ip in entry.address.network and address.ip != entry.address.ip:
             with contextlib.suppress(OSError):  # The interface has been removed since.
-                return f"{socket.if_indextoname(each.interface)} has no link"
+                return f"{socket.if_indextoname(entry.interface)} has no link"
     return f"no interface of this machine has a network with {address.ip}"
 
 
@@ -269,9 +307,10 @@ class Interfaces:
     """The interfaces in the network namespace of this process, and their addresses."""
 
     def __init__(self) -> None:
-        """Open nothing before it is needed: a sandbox may forbid such a socket."""
+        """Open the netlink socket only when it is needed, since a sandbox may forbid it."""
         self._socket: socket.socket | None = None
         self._number = 0
+        """The netlink sequence number of the latest request."""
 
     def close(self) -> None:
         """Close the netlink socket; the interfaces keep their addresses."""
@@ -281,24 +320,24 @@ class Interfaces:
 
     def addresses(self) -> list[InterfaceAddress]:
         """Return all addresses of all interfaces."""
-        connected = self._connected()
-        routed = self._with_default_route()
+        connected_interfaces = self._connected()
+        default_interfaces = self._with_default_route()
         body = _ADDRESS.pack(socket.AF_UNSPEC, 0, 0, 0, 0)
         found = [_read(answer) for answer in self._ask(_RTM_GETADDR, _DUMP, body)]
         return [
-            each._replace(
-                is_connected=each.interface in connected,
-                has_default_route=routed.get(each.address.version) == each.interface,
+            entry._replace(
+                is_connected=entry.interface in connected_interfaces,
+                has_default_route=default_interfaces.get(entry.address.version) == entry.interface,
             )
-            for each in found
+            for entry in found
         ]
 
     def _with_default_route(self) -> dict[int, int]:
         """Return the interface of the default route, for each IP version that has such a route."""
         found: dict[int, int] = {}
-        for far_away in _FAR_AWAY:
+        for destination in _FAR_AWAY:
             with contextlib.suppress(OSError):  # There is no route.
-                found[far_away.version] = self._route(far_away, b"").interface
+                found[destination.version] = self._route(destination, b"").interface
         return found
 
     def _connected(self) -> set[int]:
@@ -311,32 +350,39 @@ class Interfaces:
     def gateways(self, index: int) -> list[str]:
         """Return the default gateways of an interface: at most one for IPv4 and one for IPv6."""
         found = []
-        for far_away in _FAR_AWAY:
+        for destination in _FAR_AWAY:
             with contextlib.suppress(OSError):  # There is no route.
-                only_there = _attribute(_RTA_INTERFACE, struct.pack("=I", index))
-                found.append(self._route(far_away, only_there).gateway)
+                interface_filter = _attribute(_RTA_INTERFACE, struct.pack("=I", index))
+                found.append(self._route(destination, interface_filter).gateway)
         return [*filter(None, found)]
 
     def default_route(self, source: IPv4Address | IPv6Address) -> DefaultRoute | None:
         """Return the default route for packets from `source`, in any table; None without one."""
         try:
-            far_away = _FAR_AWAY[source.version == 6]
-            return self._route(far_away, _attribute(_RTA_SOURCE, source.packed))
+            destination = _FAR_AWAY[1 if source.version == 6 else 0]
+            return self._route(destination, _attribute(_RTA_SOURCE, source.packed))
         except OSError as error:
+            # Without a socket, the error is from opening it, and says nothing about routes.
             if self._socket is None or error.errno not in _NO_ROUTE:
                 raise
             return None
 
-    def _route(self, to: IPv4Address | IPv6Address, condition: bytes) -> DefaultRoute:
-        family = socket.AF_INET if to.version == 4 else socket.AF_INET6
-        body = _ROUTE.pack(family, to.max_prefixlen, 0) + _attribute(_RTA_DESTINATION, to.packed)
-        (answer,) = self._ask(_RTM_GETROUTE, 0, body + condition, answers=1)
+    def _route(self, destination: IPv4Address | IPv6Address, restriction: bytes) -> DefaultRoute:
+        """Ask the kernel for its route to `destination`; raise `OSError` if there is none.
+
+        `restriction` is a packed netlink attribute that restricts the look-up, or empty.
+        """
+        family = socket.AF_INET if destination.version == 4 else socket.AF_INET6
+        body = _ROUTE.pack(family, destination.max_prefixlen, 0) + _attribute(
+            _RTA_DESTINATION, destination.packed
+        )
+        (answer,) = self._ask(_RTM_GETROUTE, 0, body + restriction, answers=1)
         route = _attributes(answer, _ROUTE.size)
         gateway = str(ip_address(route[_RTA_GATEWAY])) if _RTA_GATEWAY in route else ""
         return DefaultRoute(int.from_bytes(route.get(_RTA_INTERFACE, b""), sys.byteorder), gateway)
 
     def neighbours(self, index: int) -> list[str]:
-        """Return the machines that this one has exchanged packets with on an interface."""
+        """Return the IP addresses in an interface's neighbour table whose MAC address is known."""
         body = _NEIGHBOUR.pack(socket.AF_UNSPEC, index, 0, 0, 0)
         body += _attribute(_NDA_INTERFACE, struct.pack("=I", index))
         found = []
@@ -348,12 +394,13 @@ class Interfaces:
         return [str(ip) for ip in found if not ip.is_multicast]
 
     def bridge_port(self, index: int, hardware_address: str) -> BridgePort | None:
-        """Return the port at which the bridge under an interface has seen a machine.
+        """Return the port at which the bridge under an interface has seen a MAC address.
 
-        Return None if there is no bridge, if it has not seen that machine, or if the kernel does
-        not tell (before Linux 5.0).
+        Return None if there is no bridge, if it has not seen that address, or if the kernel does
+        not answer such a query (before Linux 5.0).
         """
-        vlans = [0, 1]  # Ports without a configured VLAN are in VLAN 1.
+        vlans = [0, 1]  # 0 stands for no VLAN. Ports without a configured VLAN are in VLAN 1.
+        # Descend from a VLAN or similar interface to the one that carries its traffic.
         link = self._link(index)
         while link.kind in _ON_TOP and link.below:
             vlans = [link.vlan, *vlans] if link.vlan else vlans
@@ -361,6 +408,8 @@ class Interfaces:
             link = self._link(link.below)
         if link.kind != "bridge":
             return None
+
+        # Look the address up in the bridge's forwarding database.
         body = _NEIGHBOUR.pack(socket.AF_BRIDGE, 0, 0, 0, 0)
         body += _attribute(_NDA_HARDWARE_ADDRESS, bytes.fromhex(hardware_address.replace(":", "")))
         body += _attribute(_NDA_MASTER, struct.pack("=I", index))
@@ -373,80 +422,91 @@ class Interfaces:
         return None
 
     def _link(self, index: int) -> "_Link":
+        """Return the kind, the parent interface and the VLAN id of an interface."""
         body = _LINK.pack(socket.AF_UNSPEC, 0, index, 0, 0)
         body += _attribute(_IFLA_EXT_MASK, struct.pack("=I", _SKIP_STATISTICS))
         (answer,) = self._ask(_RTM_GETLINK, 0, body, answers=1)
-        about = _attributes(answer, _LINK.size)
-        kind = _attributes(about.get(_IFLA_LINKINFO, b""), 0)
-        vlan = _attributes(kind.get(_IFLA_INFO_DATA, b""), 0).get(_IFLA_VLAN_ID, bytes(2))
+        attributes = _attributes(answer, _LINK.size)
+        link_info = _attributes(attributes.get(_IFLA_LINKINFO, b""), 0)
+        vlan = _attributes(link_info.get(_IFLA_INFO_DATA, b""), 0).get(_IFLA_VLAN_ID, bytes(2))
         return _Link(
-            kind.get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode(),
-            int.from_bytes(about.get(_IFLA_LINK, b""), sys.byteorder),
+            link_info.get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode(),
+            int.from_bytes(attributes.get(_IFLA_LINK, b""), sys.byteorder),
             int.from_bytes(vlan[:2], sys.byteorder),
         )
 
     def add(self, address: IpInterface, index: int, *, valid_s: int) -> None:
-        """Add an address to an interface for `valid_s` seconds; if it has it, this renews the time.
+        """Add an address to an interface for `valid_s` seconds, or renew it if it is there.
 
         Connections that this machine opens do not use it as their source (it is "deprecated"), as
         it may be removed at any time.
         """
         flags = _NODAD | _NOPREFIXROUTE if address.version == 6 else 0
-        more = _attribute(_IFA_CACHEINFO, _LIFETIMES.pack(0, valid_s, 0, 0))
-        more += _attribute(_IFA_FLAGS, struct.pack("=I", flags))
-        self._change(_RTM_NEWADDR, _REPLACE | _CREATE, _about(address, index) + more)
+        # A preferred lifetime of 0 makes the address deprecated.
+        attributes = _attribute(_IFA_CACHEINFO, _LIFETIMES.pack(0, valid_s, 0, 0))
+        attributes += _attribute(_IFA_FLAGS, struct.pack("=I", flags))
+        self._change(_RTM_NEWADDR, _REPLACE | _CREATE, _about(address, index) + attributes)
 
     def remove(self, address: IpInterface, index: int) -> None:
         """Remove an address; do nothing if it is gone."""
-        # An earlier process may have added it with another network, even in addition to this one's.
-        for there in self.addresses():
-            if there.interface == index and there.address.ip == address.ip:
-                self._change(_RTM_DELADDR, 0, _about(there.address, index))
+        # An earlier process may have added it with another prefix length, even in addition to this
+        # process's copy. So remove each copy as the kernel lists it.
+        for entry in self.addresses():
+            if entry.interface == index and entry.address.ip == address.ip:
+                self._change(_RTM_DELADDR, 0, _about(entry.address, index))
 
     def remove_copies(self, address: IpInterface, index: int) -> None:
-        """Remove the copies of an IPv4 address that have a network, and so outlast `add`'s own."""
+        """Remove the copies of an IPv4 address that have a network prefix; keep `add`'s /32."""
         if address.version == 6:
             return  # An interface has an IPv6 address only once, so `add` has replaced it.
-        for there in self.addresses():
-            if there.interface == index and there.address.ip == address.ip and there.has_network:
+        for entry in self.addresses():
+            if entry.interface == index and entry.address.ip == address.ip and entry.has_network:
                 # The kernel compares the prefix length only if IFA_ADDRESS is given.
-                body = _ADDRESS.pack(socket.AF_INET, there.address.network.prefixlen, 0, 0, index)
+                body = _ADDRESS.pack(socket.AF_INET, entry.address.network.prefixlen, 0, 0, index)
                 body += _attribute(_IFA_LOCAL, address.packed)
                 self._change(_RTM_DELADDR, 0, body + _attribute(_IFA_ADDRESS, address.packed))
 
     def _change(self, kind: int, flags: int, body: bytes) -> None:
+        """Send a request that changes an address; raise `InterfaceError` if it is refused."""
         try:
             for _ in self._ask(kind, _ACK | flags, body):
                 pass
         except OSError as error:
             if kind == _RTM_DELADDR and error.errno == errno.EADDRNOTAVAIL:
-                return
+                return  # The address is gone already.
             reason = describe(error)
             if error.errno == errno.EPERM:
                 reason += "; this needs CAP_NET_ADMIN"
             raise InterfaceError(reason) from error
 
     def _ask(self, kind: int, flags: int, body: bytes, *, answers: int = 0) -> Iterator[bytes]:
-        """Yield the bodies of the kernel's answers to one request.
+        """Send one netlink request, and yield the body of each message of the kernel's reply.
 
         Args:
-            answers: how many answers there are; 0 if the kernel marks the last one.
+            answers: how many messages the reply has; 0 if the kernel marks its end.
+
+        Raises:
+            OSError: the kernel refuses the request, or the socket cannot be opened.
         """
         if self._socket is None:
             self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE)
         self._number += 1
         size = _HEADER.size + len(body)
         self._socket.send(_HEADER.pack(size, kind, _REQUEST | flags, self._number, 0) + body)
+
         while True:
-            answer = self._socket.recv(ANSWER_BYTES_MAX)
-            while answer:
-                size, said, _, number, _ = _HEADER.unpack_from(answer)
-                content, answer = answer[_HEADER.size : size], answer[(size + 3) & ~3 :]
-                if number != self._number:
+            datagram = self._socket.recv(ANSWER_BYTES_MAX)
+            # A datagram may hold several messages, each padded to a multiple of 4 bytes.
+            while datagram:
+                size, reply_type, _, sequence, _ = _HEADER.unpack_from(datagram)
+                content = datagram[_HEADER.size : size]
+                datagram = datagram[(size + 3) & ~3 :]
+                if sequence != self._number:
                     continue  # It belongs to an earlier request that was aborted.
-                if said == _NLMSG_ERROR and (code := struct.unpack_from("=i", content)[0]):
+                # An "error" has a negative errno, or 0 as an acknowledgement.
+                if reply_type == _NLMSG_ERROR and (code := struct.unpack_from("=i", content)[0]):
                     raise OSError(-code, os.strerror(-code))
-                if said in (_NLMSG_DONE, _NLMSG_ERROR):
+                if reply_type in (_NLMSG_DONE, _NLMSG_ERROR):
                     return
                 yield content
                 answers -= 1
@@ -458,27 +518,31 @@ class _Link(NamedTuple):
     kind: str
     """The kind of a virtual interface; empty for hardware."""
     below: int
-    """The interface that this one sends through."""
+    """The index of the interface that this one sends through; 0 if there is none."""
     vlan: int
+    """The VLAN id, if this is a VLAN interface."""
 
 
 def local_ips() -> set[IPv4Address | IPv6Address]:
     """Return the IP addresses that this machine has now; none if a sandbox hides them."""
     try:
         with contextlib.closing(Interfaces()) as interfaces:
-            return {each.address.ip for each in interfaces.addresses()}
+            return {entry.address.ip for entry in interfaces.addresses()}
     except OSError:
         return set()
 
 
 def removal(address: IpInterface, index: int) -> bytes:
-    """Return the request with which another process can do the same as `Interfaces.remove`."""
+    """Return a netlink message with which another process can remove an address."""
     body = _about(address, index)
     return _HEADER.pack(_HEADER.size + len(body), _RTM_DELADDR, _REQUEST | _ACK, 0, 0) + body
 
 
 def _about(address: IpInterface, index: int) -> bytes:
-    """Describe an address on an interface; to remove an IPv4 one the kernel needs no network."""
+    """Return the body of a netlink request about an address on an interface.
+
+    An IPv4 address is given as a /32. To remove it, the kernel does not need its real prefix.
+    """
     local = _attribute(_IFA_LOCAL, address.packed)
     if address.version == 4:
         return _ADDRESS.pack(socket.AF_INET, address.max_prefixlen, 0, 0, index) + local
@@ -487,11 +551,13 @@ def _about(address: IpInterface, index: int) -> bytes:
 
 
 def _attribute(kind: int, value: bytes) -> bytes:
+    """Pack a netlink attribute, padded to a multiple of 4 bytes."""
     size = _ATTRIBUTE.size + len(value)
     return _ATTRIBUTE.pack(size, kind) + value + bytes(-size % 4)
 
 
 def _read(answer: bytes) -> InterfaceAddress:
+    """Parse the kernel's message about one address; `Interfaces.addresses` adds the rest."""
     _, prefix_length, flags, _, index = _ADDRESS.unpack_from(answer)
     values = _attributes(answer, _ADDRESS.size)
     # On a point-to-point link, IFA_ADDRESS is the address of the other end.
@@ -506,13 +572,13 @@ def _read(answer: bytes) -> InterfaceAddress:
     )
 
 
-def _attributes(answer: bytes, at: int) -> dict[int, bytes]:
-    """Return the attributes that follow the header of an answer, by their kind."""
+def _attributes(message: bytes, at: int) -> dict[int, bytes]:
+    """Return the netlink attributes that begin at the offset `at`, by their type."""
     values: dict[int, bytes] = {}
-    while at + _ATTRIBUTE.size <= len(answer):
-        size, kind = _ATTRIBUTE.unpack_from(answer, at)
-        values[kind] = answer[at + _ATTRIBUTE.size : at + size]
-        at += (size + 3) & ~3
+    while at + _ATTRIBUTE.size <= len(message):
+        size, kind = _ATTRIBUTE.unpack_from(message, at)
+        values[kind] = message[at + _ATTRIBUTE.size : at + size]
+        at += (size + 3) & ~3  # Attributes are padded to a multiple of 4 bytes.
     return values
 
 

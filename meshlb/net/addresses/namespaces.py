@@ -1,6 +1,7 @@
 """Creates and enters network namespaces; see namespaces(7) and user_namespaces(7).
 
-They have no names, so the kernel removes each one when the last process inside has ended.
+Drills and demos use them to simulate several machines on one. The namespaces have no names, so the
+kernel removes each one when the last process inside has ended.
 """
 
 import ctypes
@@ -26,20 +27,22 @@ def isolate() -> None:
     Raises:
         OSError: this user, this container or this kernel cannot make namespaces.
     """
-    user = os.geteuid()
-    group = os.getegid()
+    uid = os.geteuid()
+    gid = os.getegid()
     try:
         _unshare(_CLONE_NEWNET)
     except PermissionError:
+        # In a new user namespace, this process has the privilege. The kernel accepts its `gid_map`
+        # only once `setgroups` is denied.
         _unshare(_CLONE_NEWUSER | _CLONE_NEWNET)
-        own = Path("/proc/self")
-        (own / "setgroups").write_text("deny")
-        (own / "uid_map").write_text(f"0 {user} 1")
-        (own / "gid_map").write_text(f"0 {group} 1")
+        proc_self = Path("/proc/self")
+        (proc_self / "setgroups").write_text("deny")
+        (proc_self / "uid_map").write_text(f"0 {uid} 1")
+        (proc_self / "gid_map").write_text(f"0 {gid} 1")
 
 
 class NetworkNamespace:
-    """A network namespace next to that of this process, kept alive by a descriptor."""
+    """An additional network namespace, which this process keeps alive by a descriptor."""
 
     def __init__(self) -> None:
         """Make a namespace.
@@ -47,29 +50,30 @@ class NetworkNamespace:
         Raises:
             OSError: as for `isolate`.
         """
-        home = _current()
+        # `unshare` also moves this thread into the new namespace, so return afterwards.
+        original = _current()
         try:
             _unshare(_CLONE_NEWNET)
             self.descriptor = _current()
-            enter(home)
+            enter(original)
         finally:
-            os.close(home)
+            os.close(original)
 
     @property
     def path(self) -> str:
-        """The name under which `ip` finds it, for as long as this process keeps it."""
+        """The path by which the program `ip` finds the namespace, until `close` is called."""
         return f"/proc/{os.getpid()}/fd/{self.descriptor}"
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Enter it for the block; sockets and children made there stay inside afterwards."""
-        home = _current()
+        """Enter the namespace for a block; sockets and child processes made there stay inside."""
+        original = _current()
         try:
             enter(self.descriptor)
             yield
         finally:
-            enter(home)
-            os.close(home)
+            enter(original)
+            os.close(original)
 
     def close(self) -> None:
         """Release the namespace; it exists until the last process inside has ended."""
@@ -77,7 +81,10 @@ class NetworkNamespace:
 
 
 def enter(descriptor: int) -> None:
-    """Move this thread to the namespace behind this descriptor; takes no lock."""
+    """Move this thread to the network namespace behind `descriptor`.
+
+    This takes no lock, so a child process can call it between fork and exec.
+    """
     if _libc.setns(descriptor, _CLONE_NEWNET) != 0:
         raise OSError(ctypes.get_errno(), "setns")
 
@@ -102,11 +109,12 @@ def ip(*commands: str) -> None:
         raise OSError(f"ip: {' '.join(done.stderr.split())}")
 
 
-def _unshare(what: int) -> None:
-    if _libc.unshare(what) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+def _unshare(flags: int) -> None:
+    if _libc.unshare(flags) != 0:
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number))
 
 
 def _current() -> int:
+    """Open a descriptor for the network namespace of this thread."""
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)

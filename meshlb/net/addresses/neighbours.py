@@ -1,13 +1,15 @@
-"""Asks and tells the neighbours on a network interface which machine has an address.
+"""ARP and IPv6 neighbour discovery for floating addresses, the virtual IPs that move between nodes.
 
-Announcements say that an address is here from now on: neighbours that have sent to it before would
-go on sending to another machine for up to some minutes. Probes ask whether another machine has an
-address, or is about to take it, while this one may have it too. And some neighbours are asked for
-their own addresses, to see whether they are reachable.
+- An announcement (gratuitous ARP) says that an address is here from now on. Without it, neighbours
+  that have sent to the address before would go on sending to another machine for some minutes.
+- A probe asks whether another machine has an address, or is about to take it, while this one may
+  have it too.
+- An ordinary request for a neighbour's own address shows whether that neighbour is reachable.
 
-IPv4: an ARP announcement and an ARP probe (RFC 5227, 2.3 and 2.1.1). IPv6: an unsolicited neighbour
-advertisement (RFC 4861, 7.2.6), and a neighbour solicitation (7.2.2) with a nonce (RFC 7527, 4.1),
-which tells it from the solicitations of clients that look for the address. Takes CAP_NET_RAW.
+IPv4 uses an ARP announcement and an ARP probe (RFC 5227, 2.3 and 2.1.1). IPv6 uses an unsolicited
+neighbour advertisement (RFC 4861, 7.2.6), and a neighbour solicitation (7.2.2) with a nonce (RFC
+7527, 4.1). The nonce distinguishes a probe from the solicitations of clients that look for the
+address. All of this needs CAP_NET_RAW.
 """
 
 import fcntl
@@ -28,23 +30,24 @@ ANSWER_S: Final = 1.0
 """The default time that neighbours have to answer, for checks that are not urgent."""
 
 HEARD_MAX: Final = 16
-"""How many machines that were heard on an interface are remembered until they are probed.
+"""How many senders of recent requests are remembered for each interface, to be probed later.
 
 A few of them are enough to see whether anybody is there.
 """
 
 _UNREAD_MAX: Final = 1_000
-"""How many old messages are read before a question is sent. A socket has room for fewer."""
+"""The most queued messages that are read from a socket at once; its buffer holds fewer."""
 
-_ETHERNET: Final = 1
-_ARP: Final = 0x0806
+_ETHERNET: Final = 1  # The hardware type.
+_ARP: Final = 0x0806  # The EtherType.
 _ARP_FRAME_BYTES: Final = 42
 _ARP_HEAD: Final = struct.pack("!HHBB", _ETHERNET, 0x0800, 6, 4)
+"""The start of an ARP packet for IPv4 over Ethernet: the two types and their address lengths."""
 _BROADCAST: Final = b"\xff" * 6
 _REQUEST, _REPLY = 1, 2
 
-_SOLICITATION, _ADVERTISEMENT = 135, 136
-_OVERRIDE: Final = 0x2000_0000
+_SOLICITATION, _ADVERTISEMENT = 135, 136  # ICMPv6 types.
+_OVERRIDE: Final = 0x2000_0000  # The flag that makes neighbours replace a cached MAC address.
 _SOURCE_LINK_LAYER_ADDRESS, _TARGET_LINK_LAYER_ADDRESS, _NONCE = 1, 2, 14
 _HOPS: Final = 255
 """Neighbours ignore messages that have passed a router, which lowers the hop limit from 255."""
@@ -54,8 +57,9 @@ _MESSAGE_BYTES_MAX: Final = 2_048
 
 _SIOCGIFFLAGS, _SIOCGIFHWADDR = 0x8913, 0x8927
 _INTERFACE: Final = struct.Struct("16sH14s")
-"""The name of an interface; then its flags, or the type of its hardware address and that
-address."""
+"""`struct ifreq`: the name of an interface; then its flags, or the type of its hardware address and
+that address.
+"""
 _NOARP: Final = 0x80
 """The interface uses neither ARP nor neighbour discovery (netdevice(7))."""
 
@@ -67,14 +71,18 @@ class NeighbourMachine(NamedTuple):
 
     hardware_address: str
     has_it: bool
-    """False: it only sends probes for the address, as a machine does that is about to take it."""
+    """Whether it has the address. If not, it probes for the address, as a machine does before
+    taking it.
+    """
     is_first: bool
-    """Whether its hardware address is lower than that of the interface here."""
+    """Whether its MAC address is lower than that of the interface here, which breaks ties."""
 
 
 _Read = Callable[[bytes, bytes], tuple[bytes, bool] | None]
-"""Returns the hardware address of a machine that has an address or wants it, and whether it has it;
-None if the message is about something else."""
+"""A parser that is called with a message and a packed IP address. It returns the MAC address of a
+machine that has or wants that IP address, and whether the machine has it; or None if the message is
+about something else.
+"""
 
 
 class Neighbours:
@@ -87,121 +95,131 @@ class Neighbours:
     def __init__(self) -> None:
         """Open nothing yet."""
         self._sender: socket.socket | None = None
+        """The packet socket for ARP announcements."""
         self._listening: defaultdict[tuple[Ip, int], list[socket.socket]] = defaultdict(list)
         """Idle sockets for reuse, by the probed IP address and the interface index."""
         self._heard: defaultdict[int, dict[str, None]] = defaultdict(dict)
-        """The machines that have sent requests on each interface, the latest one last."""
+        """The IP addresses that have sent requests, by interface index; the latest one is last."""
 
     def close(self) -> None:
         """Close all sockets."""
         for sockets in self._listening.values():
-            for each in sockets:
-                each.close()
+            for sock in sockets:
+                sock.close()
         self._listening.clear()
         if self._sender is not None:
             self._sender.close()
             self._sender = None
 
     def announce(self, address: Ip, index: int) -> None:
-        """Announce once that an address is here; repeat it, as messages may get lost.
+        """Announce once that an address is here. The caller repeats this, as messages may get lost.
 
         Raises:
             OSError: the interface is down, or this process lacks the privilege.
         """
         name = socket.if_indextoname(index)
-        own = _hardware_address(name)
-        if own is None:
-            return  # For instance a tunnel, which has a single neighbour that never asks.
+        own_mac = _hardware_address(name)
+        if own_mac is None:
+            return  # Not Ethernet; for instance a tunnel, whose single neighbour never asks.
+
         if isinstance(address, IPv4Address):
             if self._sender is None:
                 self._sender = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
             for operation in (_REQUEST, _REPLY):  # Some machines heed one, some the other.
-                frame = _arp(own, address.packed, address.packed, operation)
+                frame = _arp(own_mac, address.packed, address.packed, operation)
                 self._sender.sendto(frame, (name, _ARP))
             return
+
         with _raw(index) as raw:
             raw.bind((str(address), 0, 0, index))
             message = struct.pack("!BBHI", _ADVERTISEMENT, 0, 0, _OVERRIDE) + address.packed
-            message += struct.pack("!BB", _TARGET_LINK_LAYER_ADDRESS, 1) + own
+            message += struct.pack("!BB", _TARGET_LINK_LAYER_ADDRESS, 1) + own_mac
             raw.sendto(message, (_ALL_NODES, 0, 0, index))  # The kernel adds the checksum.
 
     async def other_with(
-        self, address: Ip, index: int, answer_s: float = ANSWER_S
+        self, address: Ip, index: int, timeout_s: float = ANSWER_S
     ) -> NeighbourMachine | None:
-        """Return another machine that has `address`, or else one that wants it, or else None.
+        """Probe for `address` on the interface `index`, and wait for another machine's reaction.
+
+        Return a machine that has the address, or else one that wants it, or else None.
 
         Raises:
             OSError: the interface is down or has no ARP, or this process lacks the privilege.
         """
         name = socket.if_indextoname(index)
-        own = _hardware_address(name)
-        if own is None or _speaks_no_arp(name):
+        own_mac = _hardware_address(name)
+        if own_mac is None or _speaks_no_arp(name):
             raise OSError(f"{name} does not support ARP")
-        free = self._listening[address, index]
-        sock = free.pop() if free else _listening(address, index, name)
+
+        idle_sockets = self._listening[address, index]
+        sock = idle_sockets.pop() if idle_sockets else _listening(address, index, name)
         try:
             self._read_unread(sock, index)
             if isinstance(address, IPv4Address):
-                sock.send(_arp(own, bytes(4), address.packed, _REQUEST))
-                return await _first(sock, own, answer_s, address, _read_arp)
+                # A probe has 0.0.0.0 as its sender, so that it changes no neighbour's cache.
+                sock.send(_arp(own_mac, bytes(4), address.packed, _REQUEST))
+                return await _first(sock, own_mac, timeout_s, address, _read_arp)
             nonce = struct.pack("!BB", _NONCE, 1) + os.urandom(6)
-            sock.sendto(_solicitation(own, address) + nonce, (str(_group(address)), 0, 0, index))
-            return await _first(sock, own, answer_s, address, _read_icmp)
+            sock.sendto(
+                _solicitation(own_mac, address) + nonce, (str(_group(address)), 0, 0, index)
+            )
+            return await _first(sock, own_mac, timeout_s, address, _read_icmp)
         except OSError:
             sock.close()  # The interface may be replaced soon.
             raise
         finally:
             if sock.fileno() >= 0:
-                free.append(sock)
+                idle_sockets.append(sock)
 
     def was_claimed(self, address: Ip, index: int) -> bool:
         """Return whether another machine has announced `address` since the last call or probe.
 
-        This sends nothing, and hears nothing before the first probe for that address.
+        This sends nothing. It only reads the sockets of earlier probes, so it finds nothing before
+        the first probe for that address.
         """
-        read = _read_arp if isinstance(address, IPv4Address) else _read_icmp
+        parse = _read_arp if isinstance(address, IPv4Address) else _read_icmp
         for sock in self._listening[address, index]:
             with suppress(OSError):  # Everything has been read, or the interface is down.
                 for _ in range(_UNREAD_MAX):
                     message, _ = _receive(sock)
-                    if message and (found := read(message, address.packed)):
-                        mac, has_it = found
-                        if has_it and mac not in own_hardware_addresses():
+                    if message and (found := parse(message, address.packed)):
+                        mac, has_address = found
+                        if has_address and mac not in own_hardware_addresses():
                             return True
         return False
 
     def listen(self, address: IPv6Address, index: int) -> None:
-        """Record the machines that look for an address from now on, and those that already have.
+        """Start to record the machines that solicit an IPv6 address, or add the newly queued ones.
 
-        With IPv4, every machine that looks for any address is heard.
+        IPv4 needs no such call: ARP requests are broadcast, so those for any address are received.
 
         Raises:
             OSError: the interface is down, or this process lacks the privilege.
         """
-        free = self._listening[address, index]
-        if not free:
-            free.append(_listening_to_icmp(address, index))
-        self._read_unread(free[0], index)
+        idle_sockets = self._listening[address, index]
+        if not idle_sockets:
+            idle_sockets.append(_listening_to_icmp(address, index))
+        self._read_unread(idle_sockets[0], index)
 
     def heard(self, index: int) -> list[str]:
-        """Return the machines that were heard on an interface, the latest one first.
+        """Return the IP addresses that have sent requests on an interface, the latest one first.
 
         Recording begins with the first probe on that interface.
         """
         return [*self._heard[index]][::-1]
 
     async def answering(
-        self, hosts: Collection[str], index: int, own: IPv4Address | None, answer_s: float
+        self, hosts: Collection[str], index: int, own: IPv4Address | None, timeout_s: float
     ) -> dict[str, str]:
-        """Ask machines for their own addresses; return the hardware address of each that answers.
+        """Resolve the neighbours `hosts`; return the MAC address of each one that answers.
 
         Args:
             hosts: the machines' IP addresses.
-            index: the interface.
-            own: an address that only this machine has there. A question without a sender address
-                looks like an ARP probe, so a machine that is just starting would give up its
-                address. Without `own`, only IPv6 is asked.
-            answer_s: how long to wait.
+            index: the index of the interface.
+            own: an address that only this machine has there, to send ARP requests from. Without a
+                sender address a request looks like an ARP probe, so a machine that is just starting
+                would give up its address. So if this is None, only IPv6 hosts are resolved.
+            timeout_s: how long to wait.
 
         Raises:
             OSError: the interface is down, or this process lacks the privilege.
@@ -210,59 +228,72 @@ class Neighbours:
         hardware_address = _hardware_address(name)
         if hardware_address is None or _speaks_no_arp(name):
             return {}
-        asked = [ip_address(host) for host in hosts]
-        ends_at = trio.current_time() + answer_s
-        found = dict[str, str]()
+
+        targets = [ip_address(host) for host in hosts]
+        deadline = trio.current_time() + timeout_s
+        mac_by_ip = dict[str, str]()
         waiting: list[tuple[_Listener, dict[bytes, str]]] = []
         try:
             # These sockets serve many addresses, so they are kept under the all-zero address.
-            for nobody in (IPv4Address(0), IPv6Address(0)):
-                wanted = {ip.packed: str(ip) for ip in asked if ip.version == nobody.version}
-                if not wanted or (own is None and nobody.version == 4):
+            for unspecified in (IPv4Address(0), IPv6Address(0)):
+                target_ips = {
+                    ip.packed: str(ip) for ip in targets if ip.version == unspecified.version
+                }
+                if not target_ips or (own is None and unspecified.version == 4):
                     continue
-                free = self._listening[nobody, index]
-                sock = free.pop() if free else _listening(nobody, index, name)
-                waiting.append((_Listener(sock, free), wanted))
+                idle_sockets = self._listening[unspecified, index]
+                sock = idle_sockets.pop() if idle_sockets else _listening(unspecified, index, name)
+                waiting.append((_Listener(sock, idle_sockets), target_ips))
                 self._read_unread(sock, index)
-                for packed in wanted:
-                    if own is not None and nobody.version == 4:
+                for packed in target_ips:
+                    if own is not None and unspecified.version == 4:
                         sock.send(_arp(hardware_address, own.packed, packed, _REQUEST))
                     else:
                         ip = IPv6Address(packed)
-                        question = _solicitation(hardware_address, ip)
-                        sock.sendto(question, (str(_group(ip)), 0, 0, index))
-            for listener, wanted in waiting:
-                found |= await _answers(listener.sock, wanted, ends_at)
+                        solicitation = _solicitation(hardware_address, ip)
+                        sock.sendto(solicitation, (str(_group(ip)), 0, 0, index))
+
+            # All requests are out, so the two IP versions share the time-out.
+            for borrowed, target_ips in waiting:
+                mac_by_ip |= await _answers(borrowed.sock, target_ips, deadline)
         except OSError:
-            for listener, _ in waiting:
-                listener.sock.close()  # The interface may be replaced soon.
+            for borrowed, _ in waiting:
+                borrowed.sock.close()  # The interface may be replaced soon.
             raise
         finally:
-            for listener, _ in waiting:
-                if listener.sock.fileno() >= 0:
-                    listener.free.append(listener.sock)
-        return found
+            for borrowed, _ in waiting:
+                if borrowed.sock.fileno() >= 0:
+                    borrowed.free.append(borrowed.sock)
+        return mac_by_ip
 
     def _read_unread(self, sock: socket.socket, index: int) -> None:
-        """Read what has arrived since the last question, as it does not answer the next one."""
-        heard = self._heard[index]
+        """Discard the messages that are queued in `sock`, but record who has sent requests.
+
+        Old messages must not be taken for answers to the next request.
+        """
+        recent_senders = self._heard[index]
         for _ in range(_UNREAD_MAX):
             try:
                 _, sender = _receive(sock)
             except BlockingIOError:
                 break
             if sender:
-                keep_newest(heard, sender, None, HEARD_MAX)
+                keep_newest(recent_senders, sender, None, HEARD_MAX)
 
 
 class _Listener(NamedTuple):
+    """A socket that is in use, and the list to give it back to."""
+
     sock: socket.socket
     free: list[socket.socket]
     """The list of idle sockets to which `sock` returns after use."""
 
 
 def _receive(sock: socket.socket) -> tuple[bytes, str]:
-    """Return the next message, and the IP address of its sender if it is a request.
+    """Return the next message, and the IP address of its sender.
+
+    The address is empty for an ARP probe, and for an IPv6 message that is not a solicitation from a
+    known address.
 
     The message is empty if it belongs to another network: the kernel also gives a packet socket the
     frames of VLANs, without their tags. It marks them as meant for another machine, or names the
@@ -273,15 +304,17 @@ def _receive(sock: socket.socket) -> tuple[bytes, str]:
     """
     message, sender = sock.recvfrom(_MESSAGE_BYTES_MAX)
     if sock.family != socket.AF_PACKET:
-        is_question = message[0] == _SOLICITATION and sender[0] != "::"
-        return message, sender[0].partition("%")[0] if is_question else ""
-    name, _, kind = sender[:3]
-    if kind == socket.PACKET_OTHERHOST or name != sock.getsockname()[0]:
+        is_solicitation = message[0] == _SOLICITATION and sender[0] != "::"
+        return message, (sender[0].partition("%")[0] if is_solicitation else "")
+
+    interface_name, _, packet_type = sender[:3]
+    if packet_type == socket.PACKET_OTHERHOST or interface_name != sock.getsockname()[0]:
         return b"", ""
     if len(message) < _ARP_FRAME_BYTES:  # Virtual links do not pad a truncated frame.
         return b"", ""
-    is_from_somebody = message[14:20] == _ARP_HEAD and any(message[28:32])
-    return message, str(IPv4Address(message[28:32])) if is_from_somebody else ""
+    # The ARP header is at offset 14, and the sender's IP address at 28.
+    has_sender_ip = message[14:20] == _ARP_HEAD and any(message[28:32])
+    return message, str(IPv4Address(message[28:32])) if has_sender_ip else ""
 
 
 def _listening(address: Ip, index: int, name: str) -> socket.socket:
@@ -291,29 +324,30 @@ def _listening(address: Ip, index: int, name: str) -> socket.socket:
 
 
 def _listening_to_arp(name: str) -> socket.socket:
-    link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
-    link.setblocking(False)
+    sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
+    sock.setblocking(False)
     try:
-        link.bind((name, _ARP))
+        sock.bind((name, _ARP))
     except OSError:
-        link.close()
+        sock.close()
         raise
-    return link
+    return sock
 
 
 def _listening_to_icmp(address: IPv6Address, index: int) -> socket.socket:
-    # Each bit that is set blocks a type of message.
-    kinds = (1 << 256) - 1 - (1 << _ADVERTISEMENT) - (1 << _SOLICITATION)
-    words = [kinds >> shift & 0xFFFF_FFFF for shift in range(0, 256, 32)]
+    """Open a socket that receives neighbour advertisements, and solicitations for `address`."""
+    # The ICMPv6 filter has a bit for each of the 256 types of message, which blocks that type.
+    blocked_types = (1 << 256) - 1 - (1 << _ADVERTISEMENT) - (1 << _SOLICITATION)
+    filter_words = [blocked_types >> shift & 0xFFFF_FFFF for shift in range(0, 256, 32)]
     raw = _raw(index)
     raw.setblocking(False)
     try:
         # Otherwise it also receives from the neighbours on other interfaces, such as VLANs.
         name = os.fsencode(socket.if_indextoname(index))
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, name)
-        raw.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *words))
-        member = _group(address).packed + struct.pack("=I", index)
-        raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, member)
+        raw.setsockopt(socket.IPPROTO_ICMPV6, _ICMP6_FILTER, struct.pack("=8I", *filter_words))
+        membership = _group(address).packed + struct.pack("=I", index)
+        raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, membership)
         raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)
     except OSError:
         raw.close()
@@ -322,6 +356,7 @@ def _listening_to_icmp(address: IPv6Address, index: int) -> socket.socket:
 
 
 def _raw(index: int) -> socket.socket:
+    """Open a raw ICMPv6 socket that multicasts on the interface `index`."""
     raw = socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6)
     raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, _HOPS)
     raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, index)
@@ -333,86 +368,120 @@ def _group(address: IPv6Address) -> IPv6Address:
     return IPv6Address(int(IPv6Address("ff02::1:ff00:0")) | int(address) & 0xFF_FFFF)
 
 
-async def _answers(sock: socket.socket, wanted: dict[bytes, str], ends_at: float) -> dict[str, str]:
-    """Return the hardware addresses of the machines that answer for `wanted`, by IP address."""
-    found: dict[str, str] = {}
-    while len(found) < len(wanted):
+async def _answers(
+    sock: socket.socket, target_ips: dict[bytes, str], deadline: float
+) -> dict[str, str]:
+    """Collect answers until the deadline; return the MAC address of each IP that has answered.
+
+    `target_ips` maps the packed IP addresses that were requested to their text.
+    """
+    mac_by_ip: dict[str, str] = {}
+    while len(mac_by_ip) < len(target_ips):
         try:
             message, _ = _receive(sock)
         except BlockingIOError:
-            if trio.current_time() >= ends_at:
+            if trio.current_time() >= deadline:
                 break
-            with trio.move_on_at(ends_at):
+            with trio.move_on_at(deadline):
                 await trio.lowlevel.wait_readable(sock)
             continue
-        for packed, host in wanted.items():
+
+        for packed, host in target_ips.items():
             is_arp = len(packed) == 4
+            # Only a reply counts; the ARP operation is at offset 20.
             if not message or (is_arp and message[20:22] != struct.pack("!H", _REPLY)):
                 continue
-            answer = (_read_arp if is_arp else _read_icmp)(message, packed)
-            if answer is not None and answer[1] and answer[0] not in own_hardware_addresses():
-                found[host] = answer[0].hex(":")
-    return found
+            parse = _read_arp if is_arp else _read_icmp
+            answer = parse(message, packed)
+            if answer is None:
+                continue
+            mac, has_address = answer
+            if has_address and mac not in own_hardware_addresses():
+                mac_by_ip[host] = mac.hex(":")
+    return mac_by_ip
 
 
 async def _first(
-    sock: socket.socket, own: bytes, answer_s: float, address: Ip, read: _Read
+    sock: socket.socket, own_mac: bytes, timeout_s: float, address: Ip, parse: _Read
 ) -> NeighbourMachine | None:
     """Return the first machine that has `address`; if there is none, the last one that wants it."""
-    ends_at = trio.current_time() + answer_s
-    asking = None
+    deadline = trio.current_time() + timeout_s
+    last_prober = None
     while True:
         try:
-            said, _ = _receive(sock)
+            message, _ = _receive(sock)
         except BlockingIOError:
             # An answer may have arrived while this process was stalled, so it is read before the
             # time-out is checked.
-            if trio.current_time() >= ends_at:
-                return asking
-            with trio.move_on_at(ends_at):
+            if trio.current_time() >= deadline:
+                return last_prober
+            with trio.move_on_at(deadline):
                 await trio.lowlevel.wait_readable(sock)
             continue
-        found = read(said, address.packed) if said else None
-        if found is not None and found[0] not in own_hardware_addresses():
-            other = NeighbourMachine(found[0].hex(":"), found[1], found[0] < own)
+
+        found = parse(message, address.packed) if message else None
+        if found is None:
+            continue
+        mac, has_address = found
+        if mac not in own_hardware_addresses():
+            other = NeighbourMachine(mac.hex(":"), has_address, mac < own_mac)
             if other.has_it:
                 return other
-            asking = other
+            last_prober = other
 
 
-def _solicitation(own: bytes, address: IPv6Address) -> bytes:
+def _solicitation(own_mac: bytes, address: IPv6Address) -> bytes:
     message = struct.pack("!BBHI", _SOLICITATION, 0, 0, 0) + address.packed
-    return message + struct.pack("!BB", _SOURCE_LINK_LAYER_ADDRESS, 1) + own
+    return message + struct.pack("!BB", _SOURCE_LINK_LAYER_ADDRESS, 1) + own_mac
 
 
-def _arp(own: bytes, sender: bytes, target: bytes, operation: int) -> bytes:
-    frame = _BROADCAST + own + struct.pack("!H", _ARP) + _ARP_HEAD + struct.pack("!H", operation)
-    return frame + own + sender + (_BROADCAST if operation == _REPLY else bytes(6)) + target
+def _arp(own_mac: bytes, sender_ip: bytes, target_ip: bytes, operation: int) -> bytes:
+    """Return a broadcast Ethernet frame with an ARP packet; the IP addresses are packed."""
+    ethernet_header = _BROADCAST + own_mac + struct.pack("!H", _ARP)
+    arp_header = _ARP_HEAD + struct.pack("!H", operation)
+    target_mac = _BROADCAST if operation == _REPLY else bytes(6)
+    return ethernet_header + arp_header + own_mac + sender_ip + target_mac + target_ip
 
 
 def _read_arp(frame: bytes, address: bytes) -> tuple[bytes, bool] | None:
-    """Parse an ARP frame; the machine that sends from the address has it, even in a request."""
+    """Return the sender's MAC address, and whether it has `address` or only probes for it.
+
+    A machine that sends from the address has it, even if the frame is a request. Return None if the
+    frame is about something else.
+    """
     # Offsets: 14 ARP header, 20 operation, 22 sender's MAC, 28 sender's IP, 38 target IP.
     is_arp = frame[14:20] == _ARP_HEAD
-    sender = frame[28:32]
-    sought = frame[38:42]
-    if not is_arp or (sender != address and (sender, sought) != (bytes(4), address)):
+    sender_ip = frame[28:32]
+    target_ip = frame[38:42]
+    is_probe = (sender_ip, target_ip) == (bytes(4), address)
+    if not is_arp or (sender_ip != address and not is_probe):
         return None
-    return frame[22:28], sender == address
+    return frame[22:28], sender_ip == address
 
 
-def _read_icmp(said: bytes, address: bytes) -> tuple[bytes, bool] | None:
+def _read_icmp(message: bytes, address: bytes) -> tuple[bytes, bool] | None:
+    """Return the sender's MAC address, and whether it has `address` or only probes for it.
+
+    Return None unless the ICMPv6 message is an advertisement or a probe for that address.
+    """
     # Offsets: 8 target IP, 24 link-layer option, 26 its MAC, 32 the nonce option of a probe.
-    has_it = said[0] == _ADVERTISEMENT
-    option = _TARGET_LINK_LAYER_ADDRESS if has_it else _SOURCE_LINK_LAYER_ADDRESS
-    wants_it = said[32:34] == bytes((_NONCE, 1))
-    if said[8:24] != address or said[24:26] != bytes((option, 1)) or not (has_it or wants_it):
+    has_address = message[0] == _ADVERTISEMENT
+    option = _TARGET_LINK_LAYER_ADDRESS if has_address else _SOURCE_LINK_LAYER_ADDRESS
+    is_probe = message[32:34] == bytes((_NONCE, 1))
+    if (
+        message[8:24] != address
+        or message[24:26] != bytes((option, 1))
+        or not (has_address or is_probe)
+    ):
         return None
-    return said[26:32], has_it
+    return message[26:32], has_address
 
 
 def own_hardware_addresses() -> list[bytes]:
-    """Return this machine's hardware addresses: each interface may answer for all the others."""
+    """Return the MAC addresses of all of this machine's interfaces.
+
+    Each interface may answer for the addresses of the others, so none of them is another machine.
+    """
     return [mac for _, name in socket.if_nameindex() if (mac := _hardware_address(name))]
 
 
@@ -426,8 +495,9 @@ def _speaks_no_arp(name: str) -> bool:
     return bool(_ask_kernel(_SIOCGIFFLAGS, name)[0] & _NOARP)
 
 
-def _ask_kernel(what: int, name: str) -> tuple[int, bytes]:
-    asked = _INTERFACE.pack(os.fsencode(name), 0, b"")
+def _ask_kernel(command: int, name: str) -> tuple[int, bytes]:
+    """Run an ioctl on the interface `name`; return the number and the bytes of the result."""
+    request = _INTERFACE.pack(os.fsencode(name), 0, b"")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        _, number, rest = _INTERFACE.unpack(fcntl.ioctl(any_socket, what, asked))
-    return number, rest
+        _, number, payload = _INTERFACE.unpack(fcntl.ioctl(any_socket, command, request))
+    return number, payload

@@ -1,9 +1,9 @@
 """Resets the clients of another machine once this one has taken over its floating IP address.
 
-The client gets a segment with sequence numbers that cannot be right, a *tickle*. It answers with
-the right ones (RFC 9293, 3.10.7.4). This machine's kernel knows no such connection and resets it,
-and the client accepts the reset, because its number is exactly right (RFC 5961, 3.2). Samba's CTDB
-does the same. Takes CAP_NET_RAW.
+The client gets an ACK with sequence numbers that cannot be right, which Samba's CTDB calls a
+"tickle ACK". It answers with the right ones (RFC 9293, 3.10.7.4). This machine's kernel knows no
+such connection and resets it, and the client accepts the reset, because its number is exactly right
+(RFC 5961, 3.2). This needs CAP_NET_RAW.
 """
 
 import socket
@@ -23,7 +23,7 @@ _ACK: Final = 0x10
 
 
 class Tickler:
-    """Sends tickles from one address; a context manager."""
+    """Sends tickle ACKs from one address; a context manager."""
 
     def __init__(self, address: IPv4Address | IPv6Address) -> None:
         """Open a socket that only sends.
@@ -49,40 +49,53 @@ class Tickler:
         self._socket.close()
 
     def tickle(self, connections: Iterable[bytes], *, sequence: int) -> None:
-        """Send one segment for each connection; those that the kernel does not take are lost.
+        """Send one ACK for each connection; those that the kernel does not take are lost.
 
         Args:
-            connections: port of this address, address and port of the client, as packets have them.
+            connections: for each one the local port, the client's IP address and the client's port,
+                concatenated in network byte order.
             sequence: the sequence number of the segments. About one connection in ten thousand
                 finds it plausible and does not answer, so the next call should use a very different
                 one.
         """
         family = socket.AF_INET if self._is_old else socket.AF_INET6
         for connection in connections:
-            client = connection[2:-2]
+            client_ip = connection[2:-2]
             packet = self.packet(connection, sequence)
             try:
-                self._socket.sendto(packet, (socket.inet_ntop(family, client), 0))
+                self._socket.sendto(packet, (socket.inet_ntop(family, client_ip), 0))
             except OSError:
                 continue  # No route to this client, a full queue, or a firewall.
 
     def packet(self, connection: bytes, sequence: int) -> bytes:
         """Return one segment with its IP header, whose checksum the kernel fills in."""
-        own = connection[:2]
-        client = connection[2:-2]
-        port = connection[-2:]
-        ends = self._address + client
-        offset = _TCP.size // 4 << 4
-        checked = ends + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)
-        unchecked = _TCP.pack(own, port, sequence, 0, offset, _ACK, 0, 0, 0)
+        local_port = connection[:2]
+        client_ip = connection[2:-2]
+        client_port = connection[-2:]
+        address_pair = self._address + client_ip
+        data_offset = _TCP.size // 4 << 4  # The header's length in words, in the upper four bits.
+
+        # The TCP checksum covers a pseudo-header, and the segment with a checksum of 0.
+        pseudo_header = address_pair + struct.pack("!HH", socket.IPPROTO_TCP, _TCP.size)
+        blank_segment = _TCP.pack(local_port, client_port, sequence, 0, data_offset, _ACK, 0, 0, 0)
         segment = _TCP.pack(
-            own, port, sequence, 0, offset, _ACK, 0, checksum(checked + unchecked), 0
+            local_port,
+            client_port,
+            sequence,
+            0,
+            data_offset,
+            _ACK,
+            0,
+            checksum(pseudo_header + blank_segment),
+            0,
         )
+
         if self._is_old:
+            # 0x45 is version 4, and a header of five words.
             header = _IPV4.pack(0x45, 0, 0, 0, 0, _HOPS, socket.IPPROTO_TCP, 0)
         else:
             header = _IPV6.pack(6 << 28, _TCP.size, socket.IPPROTO_TCP, _HOPS)
-        return header + ends + segment
+        return header + address_pair + segment
 
 
 def checksum(content: bytes) -> int:

@@ -35,7 +35,10 @@ class AdminSocket:
             _listen_unix(bind) if isinstance(bind, UnixPath) else _listen_tcp(bind)
         )
         self.place = bind
+        """The address that the socket listens at, with the real port if `bind` has port 0."""
         self._inode = 0
+        """The inode of the Unix socket's file, which `close` removes; 0 if there is none to remove.
+        """
         if isinstance(bind, UnixPath):
             with contextlib.suppress(OSError):
                 self._inode = bind.path.stat().st_ino
@@ -50,7 +53,7 @@ class AdminSocket:
         self.sock.close()
 
     def close(self) -> None:
-        """Close it; remove a Unix socket, unless another node has put its own there since."""
+        """Close the socket, and remove its file unless another node has replaced that since."""
         self.sock.close()
         if isinstance(self.place, UnixPath):
             with contextlib.suppress(OSError):
@@ -59,9 +62,14 @@ class AdminSocket:
 
 
 def open_own(bind: Address | UnixPath) -> AdminSocket | None:
-    """Open the `own_socket` of a node whose admin API is at `bind`; return None if it has none."""
-    for place in own_socket.places() if str(bind) == own_socket.USUAL else ():
-        path = Path(place)
+    """Open the additional Unix socket for local commands; see the module `own_socket`.
+
+    Return None if the admin API's address `bind` is not the default one, or if none of the socket's
+    paths can be used.
+    """
+    locations = own_socket.places() if str(bind) == own_socket.USUAL else ()
+    for location in locations:
+        path = Path(location)
         with contextlib.suppress(OSError, ListenError):
             path.parent.mkdir(mode=0o755, exist_ok=True)
             return AdminSocket(UnixPath(path))
@@ -82,7 +90,7 @@ def _listen_unix(bind: UnixPath) -> socket.socket:
     """Open a socket that only this user may connect to; replace one that a killed node has left."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     sock.setblocking(False)
-    mask = os.umask(0o177)
+    previous_umask = os.umask(0o177)  # So the socket's file is created with mode 0600.
     try:
         if _is_stale(bind.path):
             bind.path.unlink()
@@ -92,7 +100,7 @@ def _listen_unix(bind: UnixPath) -> socket.socket:
         sock.close()
         raise ListenError(f"cannot listen on {bind}: {describe(error)}") from error
     finally:
-        os.umask(mask)
+        os.umask(previous_umask)
     return sock
 
 

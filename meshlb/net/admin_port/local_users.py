@@ -23,6 +23,7 @@ UNNAMED: Final = 65_534
 (user_namespaces(7))."""
 
 Ends = tuple[str, int]
+"""The IP address and the port of one end of a connection."""
 
 
 def is_owners(connection: socket | SocketType) -> bool:
@@ -30,39 +31,50 @@ def is_owners(connection: socket | SocketType) -> bool:
     if connection.family == AF_UNIX:
         return True
     try:
-        client, server = connection.getpeername()[:2], connection.getsockname()[:2]
-        user = user_of(client, server)
-        # If the connection had been lost meanwhile, another user could have got its port.
+        client = connection.getpeername()[:2]
+        server = connection.getsockname()[:2]
+        uid = user_of(client, server)
+        # This raises if the connection was lost meanwhile, in which case another user could have
+        # got its port.
         connection.getpeername()
     except OSError:
         return False
-    return user == 0 or (user == os.geteuid() and (user != UNNAMED or _maps_all_users()))
+    # In a user namespace, the id `UNNAMED` may stand for any unmapped user, so it proves nothing.
+    return uid == 0 or (uid == os.geteuid() and (uid != UNNAMED or _maps_all_users()))
 
 
 def user_of(client: Ends, server: Ends) -> int | None:
     """Return the user id of the client connected from `client`; None if it is not local."""
     with suppress(OSError):
         return owner_of(client, server)
+
+    # sock_diag has failed, so search /proc. An IPv6 socket lists IPv4 addresses in mapped form.
     wanted = {
-        (_kernel_format(client, each), _kernel_format(server, each)) for each in (False, True)
+        (_kernel_format(client, is_mapped), _kernel_format(server, is_mapped))
+        for is_mapped in (False, True)
     }
     for table in TABLES:
         with suppress(FileNotFoundError), table.open() as lines:
-            next(lines)
+            next(lines)  # Skip the heading.
             for line in lines:
-                _, local, remote, state, _, _, _, user, _, inode, *_ = line.split()
+                _, local, remote, state, _, _, _, uid, _, inode, *_ = line.split()
                 if (local, remote) in wanted:
-                    return int(user) if inode != "0" and int(state, 16) in HELD else None
+                    # Inode 0 means that no process has the socket any more. `HELD` are the states
+                    # of a connection that both ends still know.
+                    return int(uid) if inode != "0" and int(state, 16) in HELD else None
     return None
 
 
-def _kernel_format(end: Ends, is_mapped: bool) -> str:
-    """Format an address as the kernel does: 32-bit words in the byte order of x86 and ARM."""
-    host, port = end
+def _kernel_format(address: Ends, is_mapped: bool) -> str:
+    """Format an address as /proc/net/tcp does: 32-bit words in the byte order of x86 and ARM.
+
+    With `is_mapped`, an IPv4 address is written as an IPv4-mapped IPv6 address.
+    """
+    host, port = address
     packed = ipaddress.ip_address(host.partition("%")[0]).packed
     if is_mapped and len(packed) == 4:
         packed = bytes(10) + b"\xff\xff" + packed
-    words = (packed[at : at + 4][::-1].hex() for at in range(0, len(packed), 4))
+    words = (packed[offset : offset + 4][::-1].hex() for offset in range(0, len(packed), 4))
     return f"{''.join(words).upper()}:{port:04X}"
 
 

@@ -1,7 +1,8 @@
-"""The Unix socket through which commands reach the node at the default admin address.
+"""The Unix socket through which local commands reach a node that has the default admin address.
 
-A node without a token opens it in addition to that address, for root and the node's own user: the
-kernel lets no other user open it, nor replace it. Imports little, as each command looks for it.
+A node without an admin token opens it in addition to that address, for root and the node's own
+user: the kernel lets no other user open it, nor replace it. This module imports little, because
+each command looks for the socket.
 """
 
 import os
@@ -14,13 +15,17 @@ _OF_SYSTEM: Final = "/run/meshlb"
 
 
 def places() -> list[str]:
-    """Return the possible paths, the likeliest first. Each network namespace has its own."""
+    """Return the possible paths of the socket, the likeliest first.
+
+    Each network namespace has its own, as it has its own default address. The list is empty if the
+    namespace cannot be identified.
+    """
     folders = [_OF_SYSTEM]
-    own = os.environ.get("XDG_RUNTIME_DIR")
-    if own and os.geteuid():  # Root may have inherited it from another user.
-        folders.append(f"{own}/meshlb")
+    runtime_dir = os.environ.get("XDG_RUNTIME_DIR")
+    if runtime_dir and os.geteuid():  # Not for root, who may have inherited it from another user.
+        folders.append(f"{runtime_dir}/meshlb")
     try:
-        network = os.stat("/proc/self/ns/net").st_ino
+        namespace_inode = os.stat("/proc/self/ns/net").st_ino
     except OSError:
         return []
-    return [f"{folder}/admin-{network}" for folder in folders]
+    return [f"{folder}/admin-{namespace_inode}" for folder in folders]

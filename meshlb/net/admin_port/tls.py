@@ -1,7 +1,7 @@
 """TLS for the admin API.
 
 The port serves both TLS and plain HTTP, which differ in their first byte. So a reload can switch
-TLS on, and probes need no certificate. `AdminTls.refusal` decides what works without TLS.
+TLS on, and health probes need no certificate. `AdminTls.refusal` decides what works without TLS.
 """
 
 import ipaddress
@@ -21,7 +21,9 @@ from meshlb.net.tls.port_stream import PortStream, begins_tls, wait_for_end
 from meshlb.net.tls.to_clients import ServerTls
 
 PLAIN_PATHS: Final = frozenset({"/healthz", "/readyz", "/v1/invitation"})
-"""Paths that need no TLS: those of probes, and a response that has its own encryption."""
+"""The paths that need no TLS: those of health probes, and one whose response has its own
+encryption.
+"""
 
 LOG_EVERY_S: Final = 60.0
 """The time between two log lines about failed handshakes, which anybody can cause."""
@@ -30,10 +32,10 @@ log = structlog.get_logger()
 
 
 class TlsStream(PortStream):
-    """The TLS connection of a client, as Hypercorn uses it.
+    """The TLS connection of an admin client, as the HTTP server Hypercorn uses it.
 
     Attributes:
-        socket: the same connection, for its addresses.
+        socket: the plain socket of the same connection, from which its addresses are read.
     """
 
     def __init__(self, sock: trio.socket.SocketType, server: ServerTls) -> None:
@@ -47,7 +49,7 @@ class TlsStream(PortStream):
 
 
 class AdminTls:
-    """The table `admin.tls`, with its files as they were when it was read."""
+    """The settings in `admin.tls`, with the certificates as they were when it was read."""
 
     def __init__(self, table: PortTlsSettings, server: ServerTls) -> None:
         self._allows_plain = table.allow_plain
@@ -80,16 +82,16 @@ class AdminTls:
             await wait_for_end(sock)
             raise
         finally:
-            if stream.proof is None:
+            if stream.proof is None:  # The handshake has failed, or was cancelled.
                 stream.close()
         return stream
 
     def refusal(
         self, stream: TlsStream | trio.SocketStream, method: str, path: str
     ) -> tuple[str, str] | None:
-        """Return the code and the message with which a request is refused; None if it is not.
+        """Return the error code and the message with which to refuse a request; None to admit it.
 
-        The connection may have begun under earlier settings.
+        Each request is checked, because its connection may have begun under earlier settings.
         """
         if path in PLAIN_PATHS:
             return None
@@ -99,13 +101,18 @@ class AdminTls:
             return "tls_refused", (
                 "admin.tls no longer admits this connection; connect again with a valid certificate"
             )
+
+        # The client uses plain text.
         if self._allows_plain:
             return None
-        if _is_local(sock := stream.socket):
+        sock = stream.socket
+        if _is_local(sock):
+            # A local client needs no TLS, unless it uses TCP and client certificates are required.
             if sock.family == socket.AF_UNIX or self._server.accepts(None):
                 return None
-            # Status pages and the image's health check only read. More is not safe, because a
-            # listener or another proxy connects as its own user, whoever its client is.
+            # Root and the node's own user may still read, which is all that status pages and the
+            # container image's health check need. Writing is not safe, because a listener or
+            # another proxy connects as its own user, whoever its client is.
             if method in ("GET", "HEAD") and is_owners(sock):
                 return None
             return "tls_required", (
@@ -119,10 +126,12 @@ class AdminTls:
 
 
 def _is_local(sock: trio.socket.SocketType) -> bool:
+    """Return whether the client of a connection is on this machine."""
     if sock.family == socket.AF_UNIX:
         return True
     try:
-        client, own = sock.getpeername()[0], sock.getsockname()[0]
+        client_ip = sock.getpeername()[0]
+        local_ip = sock.getsockname()[0]
     except OSError:
         return False
-    return bool(client == own) or ipaddress.ip_address(client).is_loopback
+    return bool(client_ip == local_ip) or ipaddress.ip_address(client_ip).is_loopback

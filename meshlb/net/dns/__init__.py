@@ -1,1 +1,1 @@
-"""Look-ups of names: by the system's resolver, and at name servers for discovery."""
+"""DNS clients: the system's resolver, queries for service discovery, and updates for ACME."""

@@ -23,9 +23,10 @@ descriptors.
 """
 
 ONLY_LOOPBACK: Final = "it leads to the node's loopback, which this pool may not use"
+"""The message for a name that resolves only to loopback addresses, where those are forbidden."""
 
 THREADS_MAX: Final = 64
-"""How many threads do look-ups, which merely wait. Equal look-ups at the same time share one."""
+"""The most threads for look-ups, which merely wait. Identical concurrent look-ups share one."""
 
 SocketAddress = tuple[socket.AddressFamily, tuple[str, int]]
 """An address family, and the address that `connect` takes."""
@@ -47,11 +48,12 @@ def is_loopback(ip: str) -> bool:
 def use_own_threads() -> None:
     """Make all look-ups of this trio run use threads of their own.
 
-    Trio's threads also serve files and the store, and look-ups that hang would occupy all of them.
+    Trio's default threads also serve files and the on-disk store, and look-ups that hang would
+    occupy all of them.
     """
-    before = trio.socket.set_custom_hostname_resolver(_Resolver())
-    if before is not None:
-        trio.socket.set_custom_hostname_resolver(before)
+    previous = trio.socket.set_custom_hostname_resolver(_Resolver())
+    if previous is not None:  # A custom resolver was already installed, so keep it.
+        trio.socket.set_custom_hostname_resolver(previous)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -63,7 +65,7 @@ class ResolvedAddress(Address):
 
 @dataclass(slots=True)
 class _Question:
-    """A look-up in progress, shared by all tasks that want the same."""
+    """A look-up in progress, shared by all tasks that ask with the same arguments."""
 
     answered: trio.Event = field(default_factory=trio.Event)
     answer: Any = None
@@ -76,6 +78,7 @@ class _Resolver(trio.abc.HostnameResolver):
     def __init__(self) -> None:
         self._threads = trio.CapacityLimiter(THREADS_MAX)
         self._questions: dict[Any, _Question] = {}
+        """The look-ups in progress, by their function and arguments."""
 
     async def getaddrinfo(
         self,
@@ -96,29 +99,32 @@ class _Resolver(trio.abc.HostnameResolver):
         name, service = await self._ask(socket.getnameinfo, sockaddr, flags)
         return name, service
 
-    async def _ask(self, *asked: Any) -> Any:
-        question = self._questions.get(asked)
-        if question is None:
-            question = self._questions[asked] = _Question()
+    async def _ask(self, *call: Any) -> Any:
+        """Return the result of `call`, a function and its arguments; join a call in progress."""
+        pending = self._questions.get(call)
+        if pending is None:
+            pending = self._questions[call] = _Question()
+            # A system task, so that the look-up goes on for the others if this task is cancelled.
             trio.lowlevel.spawn_system_task(
-                keep_running, "name look-ups", self._wait_for, asked, question
+                keep_running, "name look-ups", self._wait_for, call, pending
             )
-        await question.answered.wait()
-        if question.error is not None:
-            raise question.error.with_traceback(None)
-        return question.answer
+        await pending.answered.wait()
+        if pending.error is not None:
+            raise pending.error.with_traceback(None)
+        return pending.answer
 
-    async def _wait_for(self, asked: Any, question: _Question) -> None:
-        look_up, *arguments = asked
+    async def _wait_for(self, asked: Any, pending: _Question) -> None:
+        """Run the look-up in a thread, store its outcome, and wake the tasks that wait for it."""
+        function, *arguments = asked
         try:
-            question.answer = await trio.to_thread.run_sync(
-                partial(look_up, *arguments), limiter=self._threads, abandon_on_cancel=True
+            pending.answer = await trio.to_thread.run_sync(
+                partial(function, *arguments), limiter=self._threads, abandon_on_cancel=True
             )
         except Exception as error:  # It is raised in the tasks that wait for the look-up.
-            question.error = error
+            pending.error = error
         finally:
             del self._questions[asked]
-            question.answered.set()
+            pending.answered.set()
 
 
 async def look_up(address: Address) -> list[SocketAddress]:
@@ -133,4 +139,4 @@ async def look_up(address: Address) -> list[SocketAddress]:
         )
     except (UnicodeError, RuntimeError) as error:  # A bad name, or no thread to spare.
         raise OSError(str(error)) from error
-    return [(family, (str(place[0]), int(place[1]))) for family, _, _, _, place in found]
+    return [(family, (str(sockaddr[0]), int(sockaddr[1]))) for family, _, _, _, sockaddr in found]

@@ -14,6 +14,7 @@ def in_hosts_file(host: str) -> Iterator[str]:
         lines = HOSTS.read_text(errors="replace").splitlines()
     except OSError:
         return
+    # The addresses by IP version. The inner dictionaries serve as ordered sets.
     found: dict[int, dict[str, None]] = {4: {}, 6: {}}
     for line in lines:
         ip, *names = line.partition("#")[0].split() or [""]

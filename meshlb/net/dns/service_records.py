@@ -33,7 +33,7 @@ from meshlb.net.dns.hosts_file import in_hosts_file
 from meshlb.records import dataclass
 
 ANSWER_S: Final = 10.0
-"""The time limit for one question, including all name servers."""
+"""The time limit for one query, including its attempts at all name servers."""
 
 TRY_S_MAX: Final = 2.0
 """The time limit for one name server, whatever `timeout` in /etc/resolv.conf says; after it the
@@ -58,6 +58,7 @@ TARGETS_ASKED_MAX: Final = 16
 
 Name = dns.name.Name
 _Ask = Callable[[dns.asyncresolver.Resolver, Name], Awaitable[dns.resolver.Answer]]
+"""A function that sends the query for one full name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +101,8 @@ async def look_up(source: BackendSource, servers: Sequence[Address]) -> DnsAnswe
     """Return all addresses of `source`; there may be none.
 
     Args:
+        source: a name with a port, whose A or AAAA records are looked up; or one without a port,
+            whose SRV records are.
         servers: the name servers; if empty, those of /etc/resolv.conf are used, with its search
             list.
 
@@ -107,9 +110,11 @@ async def look_up(source: BackendSource, servers: Sequence[Address]) -> DnsAnswe
         NameServerError: the name does not exist, or the name servers do not answer.
     """
     host = source.name.removesuffix(".")
-    if source.port is not None and not servers and (own := list(in_hosts_file(host))):
-        places = tuple(ServiceAddress(host, source.port, ip) for ip in own)
-        return DnsAnswer(host.lower(), places, HOSTS_TTL_S)
+    # Like the system's resolver, prefer /etc/hosts. It has no SRV records.
+    if source.port is not None and not servers and (hosts_file_ips := list(in_hosts_file(host))):
+        services = tuple(ServiceAddress(host, source.port, ip) for ip in hosts_file_ips)
+        return DnsAnswer(host.lower(), services, HOSTS_TTL_S)
+
     resolver = _resolver(servers)
     names = _names(resolver, source.name, searches=not servers)
     if source.port is not None:
@@ -119,18 +124,25 @@ async def look_up(source: BackendSource, servers: Sequence[Address]) -> DnsAnswe
             tuple(ServiceAddress(host, source.port, r.address) for r in answer.rrset or ()),
             _ttl_s(answer),
         )
+
     answer = await _first_of(resolver, names, partial(_ask, kind=dns.rdatatype.SRV))
+    # The target "." means that the service is not available (RFC 2782).
     records = [record for record in answer.rrset or () if record.target != dns.name.root]
-    ips = _enclosed(answer)
-    found: dict[Name, str | None] = {r.target: ips.get(r.target, "") for r in records}
-    await _find_others(resolver, found)
+    additional_ips = _enclosed(answer)
+    # A target's IP address is empty while it is unknown, and None if the target has none.
+    ip_by_target: dict[Name, str | None] = {
+        r.target: additional_ips.get(r.target, "") for r in records
+    }
+    await _find_others(resolver, ip_by_target)
+
+    # The domain is the name without its `_service._protocol` labels.
     labels = [label for label in answer.qname.labels if not label.startswith(b"_")]
     return DnsAnswer(
         _text(dns.name.Name(labels)),
         tuple(
             ServiceAddress(_text(record.target), record.port, ip, record.weight, record.priority)
             for record in records
-            if (ip := found[record.target]) is not None
+            if (ip := ip_by_target[record.target]) is not None
         ),
         _ttl_s(answer),
     )
@@ -159,25 +171,27 @@ async def find_name_servers(host: str, servers: Sequence[Address]) -> list[Addre
     """
     resolver = _resolver(servers)
     name = dns.name.from_text(host)
+    # Go up through the parent names, until one of them has NS records of its own.
     while name != dns.name.root:
         try:
             records = (await _ask(resolver, name, dns.rdatatype.NS)).rrset
         except _UnknownNameError:
             records = None
-        if records is not None and records.name == name:  # A CNAME leads to another zone.
-            found = [await _address_of(resolver, each.target) for each in records]
-            if any(found):
-                return [Address(ip, 53) for ip in found if ip]
+        # Records with another name were reached through a CNAME, and belong to another zone.
+        if records is not None and records.name == name:
+            ips = [await _address_of(resolver, record.target) for record in records]
+            if any(ips):
+                return [Address(ip, 53) for ip in ips if ip]
             break
         name = name.parent()
     raise NameServerError("the zone has no name server with an address")
 
 
 class _NameServer(dns.nameserver.Do53Nameserver):
-    """Sends queries with EDNS, for longer answers, and without it to servers that do not know it.
+    """One name server, which is queried with EDNS for longer answers, unless it lacks EDNS.
 
-    Such a name server reports an error (RFC 6891 section 7), or does not answer: then the next try
-    is without EDNS.
+    A server that lacks it either reports an error (RFC 6891 section 7), and is queried again
+    without EDNS at once; or it does not answer, and later queries go without EDNS.
     """
 
     def __init__(self, address: str, port: int = 53) -> None:
@@ -187,8 +201,8 @@ class _NameServer(dns.nameserver.Do53Nameserver):
     async def async_query(
         self, request: dns.message.QueryMessage, *args: Any, **options: Any
     ) -> dns.message.Message:
-        plain = copy.copy(request)
-        plain.use_edns(False)
+        request_without_edns = copy.copy(request)
+        request_without_edns.use_edns(False)
         if not self._is_plain:
             try:
                 answer = await super().async_query(request, *args, **options)
@@ -197,16 +211,18 @@ class _NameServer(dns.nameserver.Do53Nameserver):
                 raise
             if answer.rcode() not in _UNKNOWN_EDNS:
                 return answer
-        return await super().async_query(plain, *args, **options)
+        return await super().async_query(request_without_edns, *args, **options)
 
 
 _UNKNOWN_EDNS: Final = (dns.rcode.FORMERR, dns.rcode.NOTIMP, dns.rcode.BADVERS)
+"""The response codes of a name server that does not support EDNS."""
 
 _BAD_NAME: Final = (dns.exception.DNSException, ValueError, struct.error)
 """The errors of dnspython for a text that is not a DNS name."""
 
 
 def _resolver(servers: Sequence[Address]) -> dns.asyncresolver.Resolver:
+    """Return a resolver that uses `servers`; if that is empty, those of /etc/resolv.conf."""
     try:
         resolver = dns.asyncresolver.Resolver(configure=False)
     except _BAD_NAME as error:
@@ -215,38 +231,40 @@ def _resolver(servers: Sequence[Address]) -> dns.asyncresolver.Resolver:
         resolver.nameservers = [_NameServer(server.host, server.port) for server in servers]
     else:
         # The file is read each time, as it may change.
-        found = _read_resolv_conf(resolver)
+        server_ips = _read_resolv_conf(resolver)
         # If there is no name server in the file, the one of this machine is used.
-        resolver.nameservers = [_NameServer(ip) for ip in found[:SERVERS_MAX] or ["127.0.0.1"]]
+        resolver.nameservers = [_NameServer(ip) for ip in server_ips[:SERVERS_MAX] or ["127.0.0.1"]]
     resolver.timeout = min(max(resolver.timeout, 1), TRY_S_MAX)
     resolver.use_edns(0, 0, PAYLOAD_BYTES)
     return resolver
 
 
 def _read_resolv_conf(resolver: dns.asyncresolver.Resolver) -> list[str]:
-    """Apply the search list and the options; return the addresses of the name servers."""
+    """Give `resolver` the search list and options of resolv.conf; return its name servers."""
     try:
         lines = RESOLV_CONF.read_text(errors="replace").splitlines()
     except OSError:
         lines = []
+    # These variables override the file, as they do for the system's resolver.
     for variable, keyword in (("LOCALDOMAIN", "search"), ("RES_OPTIONS", "options")):
         lines.append(f"{keyword} {os.environ.get(variable, '')}")
-    found = []
-    others = []
+
+    server_ips = []
+    other_lines = []
     for words in (line.split() for line in lines):
         if words[:1] == ["nameserver"] and words[1:]:
             try:
                 ip_address(words[1])
             except ValueError:
                 continue  # The system's resolver ignores it too.
-            found.append(words[1])
+            server_ips.append(words[1])
         elif words[:1] in (["search"], ["domain"]):
-            others.append(" ".join([words[0], *map(_search_domain, words[1:])]))
+            other_lines.append(" ".join([words[0], *map(_search_domain, words[1:])]))
         elif words[:1] == ["options"]:
-            others.append(" ".join(words))
+            other_lines.append(" ".join(words))
     # dnspython refuses a file without a name server.
-    resolver.read_resolv_conf(io.StringIO("\n".join([*others, "nameserver 127.0.0.1"])))
-    return found
+    resolver.read_resolv_conf(io.StringIO("\n".join([*other_lines, "nameserver 127.0.0.1"])))
+    return server_ips
 
 
 def _search_domain(text: str) -> str:
@@ -258,53 +276,67 @@ def _search_domain(text: str) -> str:
 
 
 def _names(resolver: dns.asyncresolver.Resolver, text: str, *, searches: bool) -> list[Name]:
-    """Return the full names that a name may stand for, in the order in which to ask for them."""
+    """Return the full names that `text` may stand for, in the order in which to query them.
+
+    `searches` says whether the resolver's search list applies.
+    """
     try:
-        name, full = dns.name.from_text(text, None), dns.name.from_text(text)
+        name = dns.name.from_text(text, None)  # It stays relative unless it ends with a dot.
+        absolute = dns.name.from_text(text)
     except _BAD_NAME as error:
         raise NameServerError(f"not a DNS name: {error}") from error
     if name.is_absolute() or not searches:
-        return [full]
+        return [absolute]
+
     domains = resolver.search or ([resolver.domain] if resolver.domain else [])
-    found = []
-    for domain in (each for each in domains if each != dns.name.root):
+    with_domains = []
+    for domain in (entry for entry in domains if entry != dns.name.root):
         with suppress(dns.name.NameTooLong):
-            found.append(name.concatenate(domain))
+            with_domains.append(name.concatenate(domain))
     ndots = 1 if resolver.ndots is None else resolver.ndots
-    return [full, *found] if len(name) > ndots else [*found, full]
+    # A name with at least `ndots` dots is first tried as it is; `len` counts its labels.
+    return [absolute, *with_domains] if len(name) > ndots else [*with_domains, absolute]
 
 
 async def _first_of(
-    resolver: dns.asyncresolver.Resolver, names: Sequence[Name], ask: _Ask
+    resolver: dns.asyncresolver.Resolver, names: Sequence[Name], query: _Ask
 ) -> dns.resolver.Answer:
     """Return the answer for the first of `names` that has the wanted records, else an empty answer.
 
     Raises:
         NameServerError: none of the names exists, or the name servers fail.
     """
-    empty: dns.resolver.Answer | None = None
-    fault: NameServerError | None = None
+    empty_answer: dns.resolver.Answer | None = None
+    failure: NameServerError | None = None
     for name in names:
         try:
-            answer = await ask(resolver, name)
+            answer = await query(resolver, name)
         except _SilenceError:
-            raise
+            raise  # The next name would only wait for the same name servers.
         except NameServerError as error:
-            if fault is None or isinstance(fault, _UnknownNameError):
-                fault = error
+            # Keep the first failure of a server; it takes precedence over "no such name".
+            if failure is None or isinstance(failure, _UnknownNameError):
+                failure = error
         else:
             if answer.rrset is not None:
                 return answer
-            empty = empty or answer
-    if empty is not None and (fault is None or isinstance(fault, _UnknownNameError)):
-        return empty
-    assert fault is not None, "there is a name to ask for"
-    raise fault
+            empty_answer = empty_answer or answer
+
+    # An empty answer counts only if no server has failed for another of the names.
+    if empty_answer is not None and (failure is None or isinstance(failure, _UnknownNameError)):
+        return empty_answer
+    assert failure is not None, "there is a name to ask for"
+    raise failure
 
 
 async def _ask(
     resolver: dns.asyncresolver.Resolver, name: Name, kind: dns.rdatatype.RdataType
 ) -> dns.resolver.Answer:
+    """Query the records of one type for a full name; the answer may be empty.
+
+    Raises:
+        NameServerError: the name does not exist, or the name servers fail or do not answer.
+    """
     try:
         return await resolver.resolve(
             name,
@@ -333,24 +365,25 @@ class _UnknownNameError(NameServerError):
 async def _addresses(resolver: dns.asyncresolver.Resolver, name: Name) -> dns.resolver.Answer:
     """Return the IPv4 addresses of a name; if it has none, the IPv6 ones.
 
-    A machine with both is one backend, and all nodes have to use the same name for it. Some name
-    servers report that a name does not exist if it only has addresses of the other family.
+    A machine with both is one backend, and all nodes have to use the same name for it. The IPv6
+    query is sent even after "no such name", because some name servers report that for a name which
+    only has addresses of the other family.
     """
-    unknown: _UnknownNameError | None = None
+    nxdomain: _UnknownNameError | None = None
     try:
         answer = await _ask(resolver, name, dns.rdatatype.A)
         if answer.rrset is not None:
             return answer
     except _UnknownNameError as error:
-        unknown = error
-    other = await _ask(resolver, name, dns.rdatatype.AAAA)
-    if unknown is not None and other.rrset is None:
-        raise unknown
-    return other
+        nxdomain = error
+    ipv6_answer = await _ask(resolver, name, dns.rdatatype.AAAA)
+    if nxdomain is not None and ipv6_answer.rrset is None:
+        raise nxdomain
+    return ipv6_answer
 
 
 def _enclosed(answer: dns.resolver.Answer) -> Mapping[Name, str]:
-    """Return the IPv4 addresses that came with an answer, by host name."""
+    """Return the lowest IPv4 address of each host in the answer's additional section."""
     return {
         rrset.name: min(record.address for record in rrset)
         for rrset in answer.response.additional
@@ -359,25 +392,29 @@ def _enclosed(answer: dns.resolver.Answer) -> Mapping[Name, str]:
 
 
 async def _find_others(
-    resolver: dns.asyncresolver.Resolver, places: dict[Name, str | None]
+    resolver: dns.asyncresolver.Resolver, ip_by_target: dict[Name, str | None]
 ) -> None:
-    """Look up the addresses that are missing; a target that has none becomes None."""
-    limit = trio.CapacityLimiter(TARGETS_ASKED_MAX)
+    """Look up each SRV target whose IP address in `ip_by_target` is empty, and fill it in.
+
+    A target that has no address gets None. If its look-up fails, it stays empty.
+    """
+    limiter = trio.CapacityLimiter(TARGETS_ASKED_MAX)
 
     async def find(target: Name) -> None:
-        async with limit:
+        async with limiter:
             try:
-                places[target] = await _address_of(resolver, target)
+                ip_by_target[target] = await _address_of(resolver, target)
             except NameServerError:
                 return  # Its address stays unknown.
 
     async with trio.open_nursery() as nursery:
-        for target, ip in places.items():
+        for target, ip in ip_by_target.items():
             if not ip:
                 nursery.start_soon(partial(find, target))
 
 
 async def _address_of(resolver: dns.asyncresolver.Resolver, host: Name) -> str | None:
+    """Return the lowest address of `host`, IPv4 before IPv6; None if it has none."""
     try:
         answer = await _addresses(resolver, host)
     except _UnknownNameError:

@@ -1,4 +1,7 @@
-"""Adds and removes TXT records by dynamic update (RFC 2136), and sees which servers have them."""
+"""Adds and removes TXT records by dynamic update (RFC 2136), and checks which servers have them.
+
+The records answer the DNS-01 challenges of an ACME CA.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -21,13 +24,17 @@ from meshlb.model import Address
 from meshlb.net.dns.service_records import ANSWER_S, TRY_S_MAX
 
 TTL_S: Final = 5
-"""The TTL of an added record: an authority must have forgotten it before the next attempt."""
+"""The TTL of an added record. The CA must have dropped it from its cache by the next attempt."""
 
 _FAILURES: Final = (dns.exception.DNSException, OSError, EOFError, trio.BrokenResourceError)
 
 
 async def update(server: Address, key: TsigKey, name: str, text: str, *, adds: bool) -> None:
-    """Add or remove one record at the primary server; other records of that name stay.
+    """Add or remove the TXT record `text` of `name`; other records of that name stay.
+
+    Args:
+        server: the zone's primary name server.
+        adds: True to add the record, False to remove it.
 
     Raises:
         NameServerError: the server cannot be reached, or refuses.
@@ -38,7 +45,8 @@ async def update(server: Address, key: TsigKey, name: str, text: str, *, adds: b
         owner = dns.name.from_text(name)
         message = dns.update.UpdateMessage(await _zone_of(owner, server, signer))
         if adds:
-            message.absent(owner, "CNAME")  # The server would ignore the update without an error.
+            # Require that the name is not a CNAME: the server would silently ignore the update.
+            message.absent(owner, "CNAME")
             message.add(owner, TTL_S, "TXT", f'"{text}"')
         else:
             message.delete(owner, "TXT", f'"{text}"')
@@ -49,7 +57,8 @@ async def update(server: Address, key: TsigKey, name: str, text: str, *, adds: b
         raise NameServerError(f"{server} rejects the key {key.name}; check `key_file`") from error
     except _FAILURES as error:
         raise NameServerError(f"{server}: {str(error) or 'the connection was closed'}") from error
-    if rcode == dns.rcode.YXRRSET:
+
+    if rcode == dns.rcode.YXRRSET:  # That requirement has failed.
         raise NameServerError("it is a CNAME record; set `alias` to its target")
     if rcode != dns.rcode.NOERROR:
         raise NameServerError(
@@ -59,15 +68,19 @@ async def update(server: Address, key: TsigKey, name: str, text: str, *, adds: b
 
 
 async def _zone_of(name: dns.name.Name, server: Address, signer: dns.tsig.Key) -> dns.name.Name:
-    """Return the closest zone; the queries are signed, since a key may select the server's view."""
+    """Return the closest zone of `server` that contains `name`.
+
+    The queries are signed, since a key may select which view of its zones the server presents.
+    """
     for zone in _upwards(name):
         answer = await _send_signed(dns.message.make_query(zone, "SOA", flags=0), server, signer)
-        if any(each.name == zone and each.rdtype == RdataType.SOA for each in answer.answer):
+        if any(rrset.name == zone and rrset.rdtype == RdataType.SOA for rrset in answer.answer):
             return zone
     raise NameServerError(f"{server} has no zone for it; set `server` to the zone's primary")
 
 
 def _upwards(name: dns.name.Name) -> Iterator[dns.name.Name]:
+    """Yield `name`, and then each of its parents except the root."""
     while name != dns.name.root:
         yield name
         name = name.parent()
@@ -92,6 +105,8 @@ async def texts_at(server: Address, name: str) -> Sequence[str]:
             port=server.port,
             backend=dns.asyncbackend.get_backend("trio"),
         )
-        found = (each for rrset in answer.answer if rrset.rdtype == RdataType.TXT for each in rrset)
-        return [b"".join(each.strings).decode(errors="replace") for each in found]
+        records = (
+            record for rrset in answer.answer if rrset.rdtype == RdataType.TXT for record in rrset
+        )
+        return [b"".join(record.strings).decode(errors="replace") for record in records]
     return ()

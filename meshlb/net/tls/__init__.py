@@ -1,1 +1,1 @@
-"""TLS towards clients, backends and members."""
+"""TLS towards clients, backends and the other nodes of the cluster."""

@@ -1,7 +1,8 @@
-"""TLS 1.3 between nodes, with a certificate on each side.
+"""Mutual TLS 1.3 for the connections between the nodes of a cluster (`cluster.tls`).
 
-`trio.SSLStream` could replace `TlsStream`, but it drops the alert that tells the peer why it is
-refused. Nor could the reactor take over after the handshake.
+`TlsStream` is used instead of `trio.SSLStream`, which drops the alert that tells the peer why it is
+refused. Nor could the reactor, meshlb's own epoll loop, take an `SSLStream` over after the
+handshake.
 """
 
 import contextlib
@@ -26,7 +27,7 @@ class MutualTls:
     verify_names: bool
     """Whether a peer's certificate has to contain the name of its node."""
     authorities: frozenset[bytes] = frozenset()
-    """Digests of the trusted CA certificates."""
+    """The SHA-256 digests of the trusted CA certificates."""
 
     @classmethod
     def load(cls, *, cert: Path, key: Path, ca: Path, verify_names: bool) -> Self:
@@ -39,9 +40,10 @@ class MutualTls:
         from meshlb.config.certificates.tls_policy import restricted
 
         contexts = []
-        for purpose in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
-            context = ssl.SSLContext(purpose)
-            context.check_hostname = False  # a peer is known by its node's name, not its address
+        for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER):
+            context = ssl.SSLContext(protocol)
+            # A peer is identified by its node name, not by its address.
+            context.check_hostname = False
             context.verify_mode = ssl.CERT_REQUIRED
             try:
                 restricted(context, "1.3", to_node=True)
@@ -52,13 +54,14 @@ class MutualTls:
                 raise ConfigError([f"cluster.tls: {error}"]) from error
             contexts.append(context)
         client, server = contexts
-        server.num_tickets = 0  # a stream lasts; there is nothing to resume
+        server.num_tickets = 0  # Connections between nodes are long-lived, and are not resumed.
         return cls(client, server, verify_names, authorities.digests)
 
     def accepts(self, stream: trio.abc.Stream, name: str) -> bool:
         """Return whether these settings still admit the node `name` at the far end of `stream`.
 
-        Dates are ignored, so that neither an expiry nor a wrong clock costs a cluster its quorum.
+        The handshake may have been made with other settings. Validity dates are ignored, so that
+        neither an expiry nor a wrong clock costs a cluster its quorum.
         """
         if not isinstance(stream, TlsStream) or (self.verify_names and name not in stream.names()):
             return False
@@ -66,13 +69,15 @@ class MutualTls:
             return True  # This Python cannot name the CA, but these settings have verified it.
         if stream.anchor in self.authorities:
             return True
-        found = verify_again(stream.chain, self.server, ignores_dates=True)
-        return found is not None and not found.error
+
+        # The handshake's CA is unknown or not among ours, but another CA may verify the chain.
+        verification = verify_again(stream.chain, self.server, ignores_dates=True)
+        return verification is not None and not verification.error
 
 
 @dataclass(frozen=True, slots=True)
 class TlsFailure:
-    """The reason of a failed handshake."""
+    """The reason why a handshake has failed."""
 
     is_about_certificates: bool
     """Whether a certificate was refused; if not, the peer does not speak TLS 1.3."""
@@ -80,7 +85,10 @@ class TlsFailure:
 
 
 def tls_failure(error: BaseException) -> TlsFailure | None:
-    """Return the reason of a `trio.BrokenResourceError`; None if the connection was just cut."""
+    """Return the TLS failure that has caused a `trio.BrokenResourceError`.
+
+    Return None if TLS has not failed, and the connection has just ended.
+    """
     cause = error.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
         return TlsFailure(True, f"the peer's certificate: {cause.verify_message}")
@@ -89,9 +97,10 @@ def tls_failure(error: BaseException) -> TlsFailure | None:
     reason = cause.reason or ""
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return TlsFailure(True, "the peer presented no certificate")
-    said = reason.partition("ALERT_")[2].lower().replace("_", " ")
-    if "certificate" in said or said == "unknown ca":
-        return TlsFailure(True, f"the peer does not accept this node's certificate: {said}")
+    # OpenSSL reports an alert from the peer with a reason such as TLSV1_ALERT_UNKNOWN_CA.
+    peer_alert = reason.partition("ALERT_")[2].lower().replace("_", " ")
+    if "certificate" in peer_alert or peer_alert == "unknown ca":
+        return TlsFailure(True, f"the peer does not accept this node's certificate: {peer_alert}")
     return TlsFailure(False, reason.lower().replace("_", " "))
 
 
@@ -99,7 +108,7 @@ READ_BYTES: Final = 64 * 1024
 """The most that one read takes from the TCP stream."""
 
 RECORD_BYTES_MAX: Final = 16 * 1024
-"""The most plaintext that one record of TLS holds."""
+"""The most plaintext that one TLS record holds."""
 
 ALERT_S: Final = 1.0
 """How long a peer may take to receive the alert that says why it is refused."""
@@ -112,8 +121,8 @@ class TlsStream(trio.abc.Stream):
     or without a close_notify alert. So a protocol that must detect truncation needs an end message
     of its own.
 
-    Once no task uses the stream, its owner may move the bytes of `raw` itself, and pass them
-    through `encrypt` and `decrypt`.
+    Once no task uses the stream, its owner may read and write the socket of `raw` directly, and
+    pass the bytes through `encrypt` and `decrypt`.
     """
 
     def __init__(
@@ -125,7 +134,9 @@ class TlsStream(trio.abc.Stream):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
         self._sending = trio.Lock()
         self.end: Literal["hung-up", "broken"] | None = None
-        """Set once `decrypt` has found a close_notify, or TLS has failed."""
+        """Why TLS has ended: "hung-up" if `decrypt` has found a close_notify alert, "broken" if
+        `encrypt` or `decrypt` has failed. None until then.
+        """
 
     async def do_handshake(self) -> None:
         """Check the certificates of both sides, and agree on keys.
@@ -153,12 +164,12 @@ class TlsStream(trio.abc.Stream):
 
     @property
     def anchor(self) -> bytes | None:
-        """The digest of the CA certificate that the peer's certificate was verified with."""
+        """The digest of the CA certificate that the peer was verified with; None if unknown."""
         return anchor_of(self._tls)
 
     @property
     def chain(self) -> bytes:
-        """The certificates that the peer has sent; see `client_chains`."""
+        """The certificates that the peer has sent, as concatenated DER; see `client_chains`."""
         return chain_of(self._tls)
 
     def names(self) -> tuple[str, ...]:
@@ -167,30 +178,37 @@ class TlsStream(trio.abc.Stream):
         entries = certificate.get("subjectAltName", ())
         return tuple(str(entry[1]) for entry in entries if entry[0] == "DNS")
 
-    def encrypt(self, plain: bytes) -> bytes:
-        """Return the records for `plain`, after TLS's own replies, such as that to a key update."""
+    def encrypt(self, plaintext: bytes) -> bytes:
+        """Encrypt `plaintext`, and return the bytes to send.
+
+        They begin with any reply that TLS itself still has to send, such as that to a KeyUpdate.
+        """
         try:
-            self._tls.write(plain)
+            self._tls.write(plaintext)
         except ssl.SSLError:
             self.end = self.end or "broken"
         return self._outgoing.read()
 
     def decrypt(self, chunk: bytes) -> bytes:
-        """Return all plaintext that has arrived with `chunk` or before it, up to the `end`."""
+        """Add `chunk` to the received bytes, and return all plaintext that is now available.
+
+        If TLS ends or fails, set `end`, and return the plaintext up to that point.
+        """
         self._incoming.write(chunk)
-        plain = b""
+        plaintext = b""
         try:
-            # Each read takes one record, or its rest. Asking for one too many costs an exception.
+            # Each read returns one record, or the remainder of one. Stop once the input is used up,
+            # since a further read would cost an exception.
             while piece := self._tls.read(RECORD_BYTES_MAX):
-                plain += piece
+                plaintext += piece
                 if not self._incoming.pending:
-                    return plain
-            self.end = "hung-up"
-        except ssl.SSLWantReadError:
+                    return plaintext
+            self.end = "hung-up"  # An empty read means close_notify.
+        except ssl.SSLWantReadError:  # The last record is incomplete.
             pass
         except ssl.SSLError:
             self.end = "broken"
-        return plain
+        return plaintext
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send all of `data`."""
@@ -227,17 +245,19 @@ class TlsStream(trio.abc.Stream):
         await self.raw.aclose()
 
     async def _fill(self) -> bool:
+        """Pass the next bytes of the TCP stream to TLS; return False at its end."""
         chunk = await self.raw.receive_some(READ_BYTES)
         self._incoming.write(chunk)
         return bool(chunk)
 
     async def _flush(self) -> None:
+        """Send the bytes that TLS has produced, if any."""
         async with self._sending:
             if pending := self._outgoing.read():
                 await self.raw.send_all(pending)
 
     async def _break(self, error: ssl.SSLError) -> NoReturn:
-        """Send the alert to the peer, if it still reads, and raise."""
+        """Send the TLS alert to the peer, if it still reads; raise `trio.BrokenResourceError`."""
         with trio.move_on_after(ALERT_S):
             # If the peer is gone, `error` still has the reason.
             with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):

@@ -1,9 +1,11 @@
-"""A TLS connection that behaves like a plain non-blocking socket, so the reactor can use it.
+"""A TLS connection that behaves like a plain non-blocking socket.
 
-OpenSSL's results become those of a socket: `BlockingIOError` if it has to wait, `b""` at the end.
+So the reactor, meshlb's epoll loop, can treat both alike. OpenSSL's results become those of a
+socket: `BlockingIOError` if it has to wait, `b""` at the end.
 
-One `recv` returns one record. OpenSSL reads records from the kernel one by one and buffers none, so
-epoll reports all that there is to read. A `RecordLayer` does the same with fewer system calls.
+One `recv` returns one TLS record. OpenSSL reads records from the kernel one by one and buffers
+none, so epoll reports all that there is to read. If the C fast path is compiled, its `RecordLayer`
+does the same work with fewer system calls.
 """
 
 import contextlib
@@ -23,7 +25,7 @@ from meshlb.net.tls import openssl, ssl_internals
 log = structlog.get_logger()
 
 RECORD_BYTES: Final = 16_384
-"""The most data in one record."""
+"""The most plaintext that one TLS record holds."""
 
 _RECORD_OVERHEAD_BYTES: Final = 512
 """An estimate of what TLS and the kernel add to each record in the send buffer."""
@@ -31,13 +33,19 @@ _RECORD_OVERHEAD_BYTES: Final = 512
 _NON_BLOCKING: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 
 _TELLS_ENDS: Final = ssl.OPENSSL_VERSION_INFO >= (3,)
-"""Whether OpenSSL reports an end of TCP without close_notify as such: version 3 does so once, with
-a reason. Some versions of Python raise the same exception for a reset, without a reason (such as
-3.11.7; python/cpython issue 115627)."""
+"""Whether OpenSSL reports it as such when TCP ends without close_notify.
+
+Version 3 does so once, with an `ssl.SSLError` that has a `reason`. Some versions of Python raise
+the same exception for a TCP reset, but without a `reason` (such as 3.11.7; python/cpython issue
+115627).
+"""
 
 _CUT: Final = "UNEXPECTED_EOF_WHILE_READING"
-"""The reason in that exception. Python 3.11.2, as in Debian 12, does not raise `ssl.SSLEOFError`
-with it."""
+"""The `reason` of an `ssl.SSLError` if TCP has ended without close_notify.
+
+The exception's class is not enough: Python 3.11.2, as in Debian 12, does not raise
+`ssl.SSLEOFError` for it.
+"""
 
 _ENDED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 """The exceptions of a handshake whose connection has ended; which one depends on the versions of
@@ -46,7 +54,11 @@ Python and OpenSSL."""
 
 @functools.cache
 def openssl_of_python() -> openssl.OpenSsl | None:
-    """Return the functions that `ssl` lacks; None if they cannot be used, which is logged once."""
+    """Return direct access to the OpenSSL library that Python's `ssl` module uses.
+
+    It has the functions that `ssl` lacks. Return None if they cannot be called, which is logged
+    once.
+    """
     try:
         return openssl.find()
     except openssl.UnavailableError as error:
@@ -59,23 +71,29 @@ def openssl_of_python() -> openssl.OpenSsl | None:
 
 
 class RecordLayer(Protocol):
-    """Reads and writes the records of a `TlsChannel` in its place, many in one system call."""
+    """Reads and writes the TLS records of a `TlsChannel`, many in one system call.
+
+    The C fast path implements this.
+    """
 
     @property
     def was_cut(self) -> bool:
-        """See `TlsChannel.was_cut`."""
+        """Whether the connection has ended without a close_notify alert."""
         ...
 
     def shake_hands(self) -> int:
-        """Do as `TlsChannel.shake_hands` for a server, but return `EPOLLERR` if TLS has failed."""
+        """Advance a server's handshake, and return the epoll event to wait for.
+
+        Return 0 once the handshake is done, and `EPOLLERR` if it has failed.
+        """
         ...
 
     def recv(self, size_bytes: int, /) -> bytes:
-        """Read about `size_bytes` from the kernel, and return the data of all whole records."""
+        """Read about `size_bytes` from the kernel; return the plaintext of complete records."""
         ...
 
     def send(self, chunk: bytes | bytearray | memoryview, /) -> int:
-        """Do as `TlsChannel.send`."""
+        """Encrypt and send `chunk`; return how many bytes were taken, like `TlsChannel.send`."""
         ...
 
     def send_close_notify(self) -> bool:
@@ -86,17 +104,19 @@ class RecordLayer(Protocol):
 class TlsChannel(socket.socket):
     """A TLS connection over a non-blocking socket; call `shake_hands` first.
 
-    It uses the object that `ssl.SSLSocket` wraps: the wrapper's additions are for blocking sockets,
-    and when it is made it asks the kernel for things that are already known here. `ssl_internals`
-    falls back to the wrapper.
+    It directly uses the private `_ssl` object that `ssl.SSLSocket` wraps. The wrapper's additions
+    are for blocking sockets, and its constructor asks the kernel for things that are already known
+    here. On a Python without that private API, `ssl_internals` falls back to the wrapper.
 
     Attributes:
-        records: takes over reading and writing, at a client only once its handshake is done; None:
-            `ssl` does both.
-        host: the server name that a client has sent, and the digests of the CA certificates that
-            apply to it; None if the listener has the same for all names.
-        requested_name: at a backend, the request's host that was sent as the server name, if any.
-        resumes_until: at a backend, when its session has to be verified again.
+        records: the C code that reads and writes in place of `ssl`; None if `ssl` does. If this
+            end is the TLS client, it is set only after the handshake.
+        host: on a client's connection, its SNI name and the digests of the CA certificates that
+            apply to that name; None if the listener has the same CAs for all names.
+        requested_name: on a backend connection, the request's host if that was sent as the SNI
+            name; otherwise empty.
+        resumes_until: on a backend connection, the Unix time after which its TLS session is no
+            longer resumed, so that the backend is verified again.
     """
 
     __slots__ = (
@@ -124,14 +144,15 @@ class TlsChannel(socket.socket):
         """Take over the descriptor of `sock`, which is non-blocking and must not be used any more.
 
         Args:
-            server_name: the host name that a client connects to, for SNI and for the check of the
-                certificate.
+            server_name: if this end is the TLS client, the host name to send by SNI, and to check
+                the server's certificate against.
 
         Raises:
             OSError: the connection is lost.
             ValueError: `server_name` is not a valid name.
         """
         name = server_name.encode("idna").decode() if server_name is not None else None
+        # The family -1 makes Python read it from the descriptor.
         super().__init__(-1, _NON_BLOCKING, 0, sock if isinstance(sock, int) else sock.detach())
         self.records = None
         self.host: tuple[bytes, frozenset[bytes]] | None = None
@@ -139,6 +160,9 @@ class TlsChannel(socket.socket):
         self._was_cut = False
         self._has_sent_close_notify = False
         self._room_bytes = RECORD_BYTES
+        """An estimate of how much more can be written before the send buffer has to be checked
+        again.
+        """
         self._tls: ssl.SSLObject | None = None
         try:
             self._tls = ssl_internals.wrap(context, self, server_side, name)
@@ -167,17 +191,17 @@ class TlsChannel(socket.socket):
         return self._was_cut if self.records is None else self.records.was_cut
 
     def do_handshake(self) -> None:
-        """Do the next step; `ssl.SSLWantReadError` or `SSLWantWriteError` says what to wait for."""
+        """Advance the handshake; raise `ssl.SSLWantReadError` or `SSLWantWriteError` to wait."""
         self.tls.do_handshake()
 
     def shake_hands(self) -> int:
-        """Do the next step, and return the event of epoll to wait for; 0: the handshake is done.
+        """Advance the handshake, and return the epoll event to wait for; 0 once it is done.
 
         Raises:
             OSError: the handshake has failed; see `handshake_fault`.
         """
-        if self.records is not None and (awaited := self.records.shake_hands()) != select.EPOLLERR:
-            return awaited
+        if self.records is not None and (event := self.records.shake_hands()) != select.EPOLLERR:
+            return event
         try:
             self.tls.do_handshake()  # If `records` has failed, this raises OpenSSL's reason.
         except ssl.SSLWantReadError:
@@ -187,7 +211,7 @@ class TlsChannel(socket.socket):
         return 0
 
     def recv(self, buflen: int = RECORD_BYTES, flags: int = 0) -> bytes:
-        """Return the data of whole records, even if that exceeds `buflen`; `b""` at the end.
+        """Return the data of complete records, even if that exceeds `buflen`; `b""` at the end.
 
         `MSG_PEEK` has no effect: the data is consumed.
 
@@ -204,8 +228,8 @@ class TlsChannel(socket.socket):
         except ssl.SSLZeroReturnError:
             return b""
         except BrokenPipeError:
-            # OpenSSL answers a truncation with an alert. Python 3.13 reports that nobody can
-            # receive it.
+            # The peer has closed without close_notify, which OpenSSL answers with an alert. Python
+            # 3.13 then reports that this alert cannot be sent.
             self._was_cut = True
             return b""
         except (ssl.SSLWantWriteError, ValueError) as error:
@@ -214,13 +238,16 @@ class TlsChannel(socket.socket):
         except ssl.SSLError as error:
             if not isinstance(error, ssl.SSLEOFError) and error.reason != _CUT:
                 raise
+            # This exception without a reason is a TCP reset, unless the end was already reported.
             if _TELLS_ENDS and not (error.reason or self._was_cut):
                 raise ConnectionResetError("the peer has reset the connection") from None
             self._was_cut = True
             return b""
 
     def send(self, data: Any, flags: int = 0) -> int:
-        """Encrypt `data`, and send as many whole records of it as the kernel takes.
+        """Encrypt `data`, and send as many complete records of it as the kernel takes.
+
+        Return how many bytes of `data` were sent.
 
         Raises:
             BlockingIOError: nothing was taken. The next call must begin with the same bytes.
@@ -245,10 +272,13 @@ class TlsChannel(socket.socket):
     def _send_record(self, data: Any) -> int:
         """Send one record, but only if the kernel will take all of it.
 
-        OpenSSL may write a KeyUpdate while it reads, and fails if half a record is in the way.
+        OpenSSL may have to write a KeyUpdate while it reads, and fails if a record is only half
+        written then.
         """
         self._room_bytes -= len(data) + _RECORD_OVERHEAD_BYTES
         if self._room_bytes < 0:
+            # The estimate is used up, so ask the kernel. Count on only half of the free space,
+            # since the kernel's own data about each packet also takes some.
             self._room_bytes = send_room_bytes(self) // 2 - RECORD_BYTES
             if self._room_bytes < 0 and not is_writable(self.fileno()):
                 raise BlockingIOError
@@ -286,17 +316,19 @@ class TlsChannel(socket.socket):
         if self._has_sent_close_notify:
             return True
         tls = self.tls
-        known = openssl_of_python()
+        library = openssl_of_python()
         if self.records is not None:
             if not self.records.send_close_notify():
                 return False
-        elif known is not None:
-            if not known.send_close_notify(tls):
+        elif library is not None:
+            if not library.send_close_notify(tls):
                 if not is_writable(self.fileno()):
                     return False
-                known.send_close_notify(tls)  # There is room now, or the connection is broken.
+                # The buffer has space now, or else the connection is broken.
+                library.send_close_notify(tls)
         else:
-            # This also sends it, but raises, as the peer's close_notify has not arrived.
+            # Python's own shutdown sends the alert too, but then raises, because the peer's
+            # close_notify has not arrived.
             with contextlib.suppress(OSError, ValueError):
                 ssl_internals.shut_down(tls)
         self._has_sent_close_notify = True
@@ -304,15 +336,15 @@ class TlsChannel(socket.socket):
 
 
 def was_cut(channel: object) -> bool:
-    """Return whether the end is not authentic: TLS ended without a close_notify alert."""
+    """Return whether `channel` uses TLS, and has ended without a close_notify alert."""
     return isinstance(channel, TlsChannel) and channel.was_cut
 
 
 def anchor_of(tls: Any) -> bytes | None:
-    """Return the digest of the CA at the end of the peer's chain, which was verified.
+    """Return the digest of the CA certificate at the end of the peer's verified chain.
 
     Args:
-        tls: an object of `_ssl`, or a wrapper of one.
+        tls: the `_ssl` object of a connection, or a wrapper of one such as `ssl.SSLObject`.
 
     Returns:
         None if there was nothing to verify, an earlier session was resumed, or Python cannot tell.
@@ -323,17 +355,21 @@ def anchor_of(tls: Any) -> bytes | None:
 
 def verified_digests(tls: Any) -> list[bytes]:
     """Return the digests of the verified chain, from the peer's certificate to the CA."""
-    return [hashlib.sha256(each).digest() for each in ssl_internals.verified_chain(tls)]
+    return [hashlib.sha256(der).digest() for der in ssl_internals.verified_chain(tls)]
 
 
 def verified_until(tls: Any) -> float:
-    """Return the earliest expiry in the peer's verified chain, as Unix time; 0 if unknown."""
+    """Return the earliest expiry in the peer's verified chain, as Unix time.
+
+    Return 0 if it is unknown, and infinity if no chain was verified.
+    """
     return min(ssl_internals.verified_ends(tls), default=math.inf)
 
 
 def was_broken_off(error: OSError) -> bool:
     """Return whether a handshake has failed because the connection ended, not by a refusal."""
     if not isinstance(error, ssl.SSLError):
+        # An error of the socket, such as a reset.
         return True
     return isinstance(error, _ENDED) or error.reason == _CUT
 

@@ -1,11 +1,13 @@
 """Keeps a client from resuming a TLS session once its certificate would no longer be accepted.
 
 OpenSSL verifies nothing at a resumption, and its tickets hold only the client's own certificate. So
-the intermediates, and the time until which the `verification` holds, are added to the session, and
-each later ticket inherits them. A client's *chain* is its certificate followed by the intermediates
-that it has sent, as concatenated DER.
+after a full handshake, this module adds application data to the session, which each later ticket
+inherits: the time of the verification, the time until which its result holds, and the intermediate
+certificates.
 
-Without access to OpenSSL (see `openssl`) every chain is empty, and none is verified.
+A `chain` here is the peer's certificate followed by the intermediates that it has sent, as
+concatenated DER. If OpenSSL cannot be called directly (see `openssl`), every chain is empty, and
+none is verified.
 """
 
 import ctypes
@@ -29,21 +31,31 @@ A client sends its ticket in its ClientHello, and half a dozen usual certificate
 """
 
 RESUMED_S_MAX: Final = 86_400
-"""How long after a peer has proved that it has its key the session may be resumed.
+"""How long after its full handshake, in which a peer has proved its key, a session may be resumed.
 
 Each resumption gives a new ticket, so a stolen one would otherwise last as long as the certificate
 (RFC 8446 4.6.1). After this time the peer makes one full handshake.
 """
 
 SESSION_FORMAT: Final = b"times, intermediates"
-"""Names what sessions hold. Releases that differ in this do not resume each other's sessions."""
+"""A label for the layout of a session's application data.
+
+It goes into the ticket keys, so releases with different layouts do not resume each other's
+sessions.
+"""
 
 _TIMES: Final = struct.Struct("!dd")
-"""When a chain was verified, and `Verification.until`."""
+"""The start of a session's application data: when the chain was verified, and until when the result
+holds, both as Unix time. The intermediates follow.
+"""
 
-_FULL_HANDSHAKE: Final = 2
+_FULL_HANDSHAKE: Final = 2  # SSL_TICKET_RETURN_IGNORE_RENEW
 _RESUME_BY_STATUS: Final = {5: 3, 6: 4}
-"""Maps OpenSSL's status of a decrypted ticket to our result: "use" or "use and renew"."""
+"""The ticket callback's result for each status of a ticket that OpenSSL could decrypt.
+
+SSL_TICKET_SUCCESS gives SSL_TICKET_RETURN_USE, and SSL_TICKET_SUCCESS_RENEW gives
+SSL_TICKET_RETURN_USE_RENEW.
+"""
 
 _VerifyCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p)
 _TicketCallback = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p, c_size_t, c_int, c_void_p)
@@ -64,13 +76,16 @@ def certificate_of(tls: Any) -> bytes:
 
 
 def chain_of(tls: Any) -> bytes:
-    """Return the chain of a peer; `tls` is the `_ssl` object of a connection, or wraps one."""
+    """Return the peer's certificate and intermediates as concatenated DER; empty if unknown.
+
+    `tls` is the `_ssl` object of a connection, or wraps one.
+    """
     tls = inner_object(tls)
     library = _library()
-    own = certificate_of(tls)
-    if library is None or not own:
+    leaf = certificate_of(tls)
+    if library is None or not leaf:
         return b""
-    return own + library.intermediates(OpenSsl.connection_of(tls))
+    return leaf + library.intermediates(OpenSsl.connection_of(tls))
 
 
 def verify_again(
@@ -84,19 +99,22 @@ def verify_again(
 
 
 def admitted_until(tls: Any) -> float:
-    """Return `Verification.until` for the session of a client; infinity if it has none."""
+    """Return the Unix time until which the verification of a client's certificate holds.
+
+    Return infinity if the client has no certificate, or the time is unknown.
+    """
     library = _library()
     return (library and library.until(OpenSsl.connection_of(tls))) or math.inf
 
 
 def take_refused(tls: Any) -> bytes:
-    """Return the certificate for which the handshake of `tls` has just failed; empty if none."""
+    """Return and forget the certificate that has just failed the handshake; empty if none."""
     library = _library()
     return b"" if library is None else library.refused.pop(OpenSsl.connection_of(tls), b"")
 
 
 def verify_in_handshakes(context: ssl.SSLContext) -> None:
-    """Make `context` verify its clients here, and resume a session only while the result holds."""
+    """Make `context` verify clients with `Verifier`, and resume only while the result holds."""
     if (library := _library()) is not None:
         library.set_callbacks(context)
 
@@ -108,9 +126,10 @@ def _library() -> "_ChainLibrary | None":
 
 
 class _ChainLibrary:
-    """The functions of OpenSSL for sessions, and the callbacks of handshakes.
+    """The ctypes bindings for OpenSSL's sessions, and the callbacks that run in handshakes.
 
-    A callback must not raise, because OpenSSL would get an arbitrary result.
+    Connections, sessions and certificates of type `int` are OpenSSL's pointers. A callback must not
+    raise, because OpenSSL would get an arbitrary result.
     """
 
     def __init__(self, openssl: OpenSsl) -> None:
@@ -118,7 +137,9 @@ class _ChainLibrary:
         pointer = c_void_p
         self.verifier = Verifier(openssl)
         self.refused: dict[int, bytes] = {}
-        """The latest certificate that was refused, by its connection; OpenSSL drops it."""
+        """The DER of the most recently refused certificate, keyed by its connection's `SSL`
+        pointer. OpenSSL itself does not keep it.
+        """
         self._chain_of = function("SSL_get_peer_cert_chain", pointer, pointer)
         self._session_of = function("SSL_get_session", pointer, pointer)
         self._peer_of = function("SSL_SESSION_get0_peer", pointer, pointer)
@@ -137,13 +158,14 @@ class _ChainLibrary:
         self._sent_to = function("X509_STORE_CTX_get0_untrusted", pointer, pointer)
         self._attached_to = function("X509_STORE_CTX_get_ex_data", pointer, pointer, c_int)
         self._connection_index = function("SSL_get_ex_data_X509_STORE_CTX_idx", c_int)()
+        # OpenSSL holds only the addresses of the callbacks, so these attributes keep them alive.
         self._on_chain = _VerifyCallback(
             refusing(self._verify, 0, "internal error while verifying a client's certificate")
         )
         self._on_ticket = _TicketCallback(refusing(self._judge_ticket, _FULL_HANDSHAKE))
 
     def set_callbacks(self, context: ssl.SSLContext) -> None:
-        """Do as `verify_in_handshakes`."""
+        """Install the callbacks that verify a client's chain and check its session ticket."""
         self._set_verify_callback(OpenSsl.context_of(context), self._on_chain, None)
         self._set_ticket_callbacks(OpenSsl.context_of(context), None, self._on_ticket, None)
 
@@ -155,53 +177,65 @@ class _ChainLibrary:
 
     def intermediates(self, connection: int) -> bytes:
         """Return the intermediates that a peer has sent when its session began."""
-        if kept := self._kept_in(self._session_of(connection)):
-            return kept[_TIMES.size :]
+        if app_data := self._kept_in(self._session_of(connection)):
+            return app_data[_TIMES.size :]
+        # A session without application data, such as that of another node, has only OpenSSL's own
+        # copy of the chain.
         return self._joined(self.verifier.items(self._chain_of(connection)))
 
     def until(self, connection: int) -> float:
-        """Do as `admitted_until`, but return 0 for a client without a certificate."""
+        """Return until when the client's verification holds; 0 if it has no certificate."""
         return self._times_in(self._session_of(connection))[1]
 
     def _joined(self, certificates: list[int]) -> bytes:
-        found = b""
+        """Return the certificates as concatenated DER, without those beyond the size limit."""
+        joined = b""
         for der in map(self.verifier.der_of, certificates):
-            if len(found) + len(der) <= INTERMEDIATES_BYTES_MAX:
-                found += der
-        return found
+            if len(joined) + len(der) <= INTERMEDIATES_BYTES_MAX:
+                joined += der
+        return joined
 
     def _kept_in(self, session: int) -> bytes:
+        """Return the application data of `session`; empty if it has none."""
         start = c_void_p()
         size_bytes = c_size_t()
         if session:
             self._get_ticket_bytes(session, byref(start), byref(size_bytes))
         return ctypes.string_at(start.value, size_bytes.value) if start.value else b""
 
-    def _verify(self, check: int, _: int) -> int:
-        """See SSL_CTX_set_cert_verify_callback(3)."""
-        connection = self._attached_to(check, self._connection_index)
-        sent = self.verifier.items(self._sent_to(check))
-        found = self.verifier.verify(check)
-        if found.error:
-            self.refused = {connection: self.verifier.der_of(sent[0])}
+    def _verify(self, store_ctx: int, _: int) -> int:
+        """Verify a client's chain, and store the result in its session; return 1 to accept it.
+
+        See SSL_CTX_set_cert_verify_callback(3).
+        """
+        connection = self._attached_to(store_ctx, self._connection_index)
+        presented = self.verifier.items(self._sent_to(store_ctx))
+        verification = self.verifier.verify(store_ctx)
+        if verification.error:
+            self.refused = {connection: self.verifier.der_of(presented[0])}
             return 0
-        path = self.verifier.path_of(check)
-        needed_first = sorted(sent[1:], key=lambda each: each not in path)
-        kept = _TIMES.pack(time.time(), found.until) + self._joined(needed_first)
-        return int(self._set_ticket_bytes(self._session_of(connection), kept, len(kept)))
+
+        # Sort the certificates on the verified path first, so that the size limit drops others.
+        path = self.verifier.path_of(store_ctx)
+        intermediates = sorted(presented[1:], key=lambda certificate: certificate not in path)
+        app_data = _TIMES.pack(time.time(), verification.until) + self._joined(intermediates)
+        return int(self._set_ticket_bytes(self._session_of(connection), app_data, len(app_data)))
 
     def _judge_ticket(
         self, connection: int, session: int, key: int, key_bytes: int, status: int, _: int
     ) -> int:
-        """See SSL_CTX_set_session_ticket_cb(3)."""
+        """Decide whether a ticket resumes its session, or the client makes a full handshake.
+
+        See SSL_CTX_set_session_ticket_cb(3).
+        """
         if status not in _RESUME_BY_STATUS:
             return _FULL_HANDSHAKE
-        if self._peer_of(session):
+        if self._peer_of(session):  # The client has presented a certificate.
             verified_at, until = self._times_in(session)
             if time.time() >= min(until, verified_at + RESUMED_S_MAX):
                 return _FULL_HANDSHAKE
         return _RESUME_BY_STATUS[status]
 
     def _times_in(self, session: int) -> tuple[float, ...]:
-        """Return the `_TIMES` of a session; zeros if it has none."""
+        """Return when a session's chain was verified, and until when that holds; or zeros."""
         return _TIMES.unpack_from(self._kept_in(session).ljust(_TIMES.size, b"\0"))

@@ -1,7 +1,7 @@
-"""Applies a listener's requirements for client certificates (mutual TLS): CAs, CRLs and depth.
+"""Applies a listener's policy for client certificates (mutual TLS): CAs, CRLs and depth.
 
-These *demands* may differ by server name: admin.example may require a certificate while www.example
-does not. So they can be set on a whole context (`load`) or on one connection (`impose`).
+The policy may differ by server name: admin.example may require a certificate while www.example does
+not. So it can be set on a whole context (`load`) or on one connection (`impose`).
 """
 
 import functools
@@ -34,18 +34,19 @@ VERIFIED_MAX: Final = 65_536
 Beyond that the oldest one is forgotten, and verified again at the next check.
 """
 
-_SET_VERIFY_STORE: Final = 106
+_SET_VERIFY_STORE: Final = 106  # SSL_CTRL_SET_VERIFY_CERT_STORE
 _VERIFY_MODES: Final = {ssl.CERT_NONE: 0, ssl.CERT_OPTIONAL: 1, ssl.CERT_REQUIRED: 3}
+"""OpenSSL's `SSL_VERIFY_*` flags for each of Python's modes."""
 _ALL_FLAGS: Final = 0xFFFFFFFF
 
 
 def _digest_of(settings: ClientCheckSettings) -> bytes:
-    """Return a digest of all that decides which clients are admitted.
+    """Return a digest of the files and options that decide which clients are admitted.
 
-    Tickets are bound to it, because nothing is verified when a session is resumed.
+    Session tickets are bound to it, because nothing is verified when a session is resumed.
     """
     files = (path for path in (settings.client_ca, settings.client_crl) if path is not None)
-    options = b"optional" * (settings.client_verify == "optional")
+    options = b"optional" if settings.client_verify == "optional" else b""
     if settings.client_verify_depth < VERIFY_DEPTH_MAX:
         options += b"depth %d" % settings.client_verify_depth
     if settings.client_ca is not None:
@@ -55,38 +56,47 @@ def _digest_of(settings: ClientCheckSettings) -> bytes:
 
 
 def _require_simple_lists(path: Path, *, has_root: bool) -> None:
-    """Raise `ValueError` if OpenSSL, without `verification`, could overlook a revocation."""
+    """Raise `ValueError` if OpenSSL's own check of the CRLs in `path` could miss a revocation.
+
+    This is for a Python that cannot use the module `verification`, which closes these gaps.
+
+    Args:
+        has_root: whether the trusted CAs include a root certificate.
+    """
     from cryptography.x509.oid import ExtensionOID
 
     from meshlb.config.certificates.loading import revocation_lists_in
 
     if not has_root:
         raise ValueError("this Python needs the root in `client_ca` to use `client_crl`")
-    lists = revocation_lists_in(path)
-    extensions = {extension.oid for each in lists for extension in each.extensions}
-    issuers = {each.issuer for each in lists}
-    if len(issuers) < len(lists) or ExtensionOID.DELTA_CRL_INDICATOR in extensions:
+    crls = revocation_lists_in(path)
+    extensions = {extension.oid for crl in crls for extension in crl.extensions}
+    issuers = {crl.issuer for crl in crls}
+    # OpenSSL reads only one CRL for each certificate, even if that is a delta CRL.
+    if len(issuers) < len(crls) or ExtensionOID.DELTA_CRL_INDICATOR in extensions:
         raise ValueError(
             f"{path}: this Python reads only one list of each CA; keep the latest complete one"
         )
 
 
 _in_use: "weakref.WeakValueDictionary[bytes, ClientCheck]" = weakref.WeakValueDictionary()
+"""The policies that some listener still uses, by their digest."""
 
 
 def client_check_of(settings: ClientCheckSettings) -> "ClientCheck":
-    """Return the `ClientCheck` for `settings`, reusing an equal one that is still in use."""
-    check = _in_use.get(_digest_of(settings)) or ClientCheck(settings)
-    _in_use[check.digest] = check
-    return check
+    """Return the policy for `settings`, reusing an equal one that is still in use."""
+    policy = _in_use.get(_digest_of(settings)) or ClientCheck(settings)
+    _in_use[policy.digest] = policy
+    return policy
 
 
 class ClientCheck:
-    """One set of requirements for client certificates.
+    """One policy for client certificates: which CAs, CRLs and chain depth are accepted.
 
     Attributes:
         digest: a hash of the files and options.
-        authorities: digests of the trusted CA certificates; empty if clients are not asked.
+        authorities: the digests of the trusted CA certificates; empty if clients are not asked
+            for a certificate.
     """
 
     def __init__(self, settings: ClientCheckSettings) -> None:
@@ -100,8 +110,10 @@ class ClientCheck:
         self._limits_depth = self._depth < VERIFY_DEPTH_MAX
         if self._limits_depth and openssl_of_python() is None:
             raise ValueError("`client_verify_depth` needs CPython with OpenSSL 3; remove it")
+
         self._trusted = None
         self._verified: dict[bytes, Verification] = {}
+        """Cached results of verifications, by the digest of the client's chain."""
         self.authorities: frozenset[bytes] = frozenset()
         if settings.client_ca is not None:
             self._trusted = Authorities(settings.client_ca, revoked=settings.client_crl)
@@ -109,12 +121,13 @@ class ClientCheck:
             if settings.client_crl is not None and ssl_internals.missing_names():
                 _require_simple_lists(settings.client_crl, has_root=self._trusted.has_root)
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        """A template that holds the CAs and CRLs for other contexts, and for rechecks."""
         if self._trusted is not None:
             self._trusted.load(self._context)
             self._ask_for_certificates(self._context, self._trusted.names)
 
     def load(self, context: ssl.SSLContext) -> None:
-        """Apply these requirements to all clients of `context`."""
+        """Apply this policy to all clients of `context`."""
         if self._trusted is None:
             return
         if openssl_of_python() is None:
@@ -124,49 +137,61 @@ class ClientCheck:
         self._ask_for_certificates(context, self._trusted.names)
 
     def _ask_for_certificates(self, context: ssl.SSLContext, names: list[bytes]) -> None:
+        """Make `context` request client certificates; `names` are the CAs' subjects in DER."""
         context.verify_mode = ssl.CERT_OPTIONAL if self._is_optional else ssl.CERT_REQUIRED
         if self._limits_depth:
             _library().set_context_depth(OpenSsl.context_of(context), self._depth)
-        # Clients with several certificates choose one by these names (RFC 8446 4.2.4).
+        # Clients with several certificates choose one by these names (RFC 8446 4.2.4). Each name is
+        # sent with a length of 2 bytes.
         openssl = openssl_of_python()
-        if openssl is not None and sum(len(n) + 2 for n in names) <= AUTHORITY_NAMES_BYTES_MAX:
+        if (
+            openssl is not None
+            and sum(len(name) + 2 for name in names) <= AUTHORITY_NAMES_BYTES_MAX
+        ):
             openssl.name_authorities(context, names)
 
     def accepts(
         self,
         authorities: frozenset[bytes],
         chain: bytes,
-        note: Callable[[Verification], None] = lambda found: None,
+        on_verified: Callable[[Verification], None] = lambda found: None,
     ) -> bool:
-        """Return whether a connected client would be admitted today; see `TlsProof`.
+        """Return whether this policy admits a client that is already connected.
 
-        If the chain decides the result, `note` is called with its `Verification`.
+        Args:
+            authorities: the digests of the CAs that the client was verified with in its handshake;
+                empty if it has presented no certificate.
+            chain: the client's certificates as concatenated DER; empty if they are unknown.
+            on_verified: called with the `Verification` of the chain, if that decides the result.
         """
         if not (authorities and self.authorities):
+            # The client has no certificate, or this policy asks for none.
             return self._is_optional or not self.authorities
+
         needs_chain = self._has_lists or self._limits_depth
-        has_same_cas = authorities <= self.authorities and not needs_chain
-        found = self._verify(chain)
-        if found is None:
-            return has_same_cas
-        note(found)
-        return not found.error
+        is_trusted_without_chain = authorities <= self.authorities and not needs_chain
+        verification = self._verify(chain)
+        if verification is None:  # The chain is unknown, so only the CAs can be compared.
+            return is_trusted_without_chain
+        on_verified(verification)
+        return not verification.error
 
     def _verify(self, chain: bytes) -> Verification | None:
+        """Verify `chain`, or reuse a result that still holds; None if the chain is unknown."""
         digest = hashlib.sha256(chain).digest()
-        found = self._verified.get(digest)
-        if found is None or found.until <= time.time():
-            found = verify_again(chain, self._context)
-            if found is not None:
-                keep_newest(self._verified, digest, found, VERIFIED_MAX)
-        return found
+        verification = self._verified.get(digest)
+        if verification is None or verification.until <= time.time():
+            verification = verify_again(chain, self._context)
+            if verification is not None:
+                keep_newest(self._verified, digest, verification, VERIFIED_MAX)
+        return verification
 
     def limit_resumption(self, connection: int) -> None:
-        """Let `connection` resume only sessions that began under the same demands."""
+        """Let `connection`, an `SSL` pointer, resume only sessions begun under this policy."""
         _library().set_session_scope(connection, self.digest, len(self.digest))
 
     def impose(self, connection: int) -> None:
-        """Apply these requirements to one connection, whose context must not change afterwards."""
+        """Apply this policy to one `SSL` pointer, whose context must not change afterwards."""
         _library().copy_demands(connection, self._context)
 
 
@@ -178,7 +203,7 @@ def _library() -> "_CheckLibrary":
 
 
 class _CheckLibrary:
-    """The functions of OpenSSL that set the demands which Python cannot set."""
+    """The ctypes bindings for the parts of a policy that Python's `ssl` cannot set."""
 
     def __init__(self, openssl: OpenSsl) -> None:
         function = openssl.function
@@ -211,6 +236,7 @@ class _CheckLibrary:
         parameters = self._parameters_of(connection)
         self._set_mode(connection, _VERIFY_MODES[context.verify_mode], None)
         self._set_depth(connection, self._depth_of(source))
+        # The 1 makes OpenSSL take its own reference to the store.
         self._control(connection, _SET_VERIFY_STORE, 1, self._store_of(source))
         self._clear_flags(parameters, _ALL_FLAGS)
         self._set_flags(parameters, int(context.verify_flags))

@@ -1,4 +1,4 @@
-"""Carries a client's TLS session from one connection to the next.
+"""Carries a TLS session from one outgoing connection to the next, so that it can be resumed.
 
 Before 3.12.8 and 3.13.1, Python may leak 5 kB whenever `SSLSocket.session` is read
 (cpython#116810). So only this module reads it, and only if OpenSSL cannot be called directly.
@@ -12,6 +12,7 @@ from meshlb.net.tls.channel import openssl_of_python
 from meshlb.net.tls.ssl_internals import inner_object
 
 ClientSession = bytes | ssl.SSLSession
+"""A saved session: DER if OpenSSL is called directly, otherwise Python's own object."""
 
 _PYTHON_LEAKS: Final = sys.version_info < (3, 12, 8) or sys.version_info[:3] == (3, 13, 0)
 

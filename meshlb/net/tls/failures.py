@@ -1,14 +1,18 @@
-"""Finds the `Reason` for an error of OpenSSL, by its codes. Must not read the error's text."""
+"""Maps a TLS error to the `Reason` that logs and metrics report for it.
+
+Only OpenSSL's codes may be used for that, not the text of the error.
+"""
 
 import ssl
 from typing import Final
 
 from meshlb.outcomes import Reason
 
-_EXPIRED: Final = 10
+_EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 
 _BY_VERIFY_CODE: Final = {
-    # OpenSSL looks for a list before it checks signatures, so a stranger's chain can cause this.
+    # OpenSSL looks for a CRL before it checks signatures, so a chain from an unknown CA can cause
+    # this too.
     3: Reason.REVOCATION_LIST_MISSING,  # UNABLE_TO_GET_CRL
     5: Reason.REVOCATION_LIST,  # UNABLE_TO_DECRYPT_CRL_SIGNATURE
     8: Reason.REVOCATION_LIST,  # CRL_SIGNATURE_FAILURE
@@ -21,7 +25,7 @@ _BY_VERIFY_CODE: Final = {
     36: Reason.REVOCATION_LIST,  # UNHANDLED_CRITICAL_CRL_EXTENSION
     44: Reason.REVOCATION_LIST_MISSING,  # DIFFERENT_CRL_SCOPE
 }
-"""The numbers are OpenSSL's `X509_V_ERR_*`."""
+"""The reason for each of OpenSSL's `X509_V_ERR_*` codes, when a client's chain is refused."""
 
 _ALERT_EXPIRED: Final = "SSLV3_ALERT_CERTIFICATE_EXPIRED"
 _ALERTS_REJECTED: Final = (
@@ -32,6 +36,7 @@ _ALERTS_REJECTED: Final = (
     "TLSV1_ALERT_UNKNOWN_CA",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED",
 )
+"""The alerts with which a peer rejects this node's certificate."""
 _MISMATCHES: Final = (
     "NO_APPLICATION_PROTOCOL",
     "NO_SHARED_CIPHER",
@@ -43,6 +48,7 @@ _MISMATCHES: Final = (
     "UNSUPPORTED_PROTOCOL",
     "VERSION_TOO_LOW",
 )
+"""The errors for a peer that has no version, cipher or other parameter in common with this node."""
 
 _BY_CODE: Final = {
     _ALERT_EXPIRED: Reason.OWN_CERT_EXPIRED,
@@ -52,7 +58,7 @@ _BY_CODE: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": Reason.CLIENT_CERT_MISSING,
     "WRONG_VERSION_NUMBER": Reason.NOT_TLS,
 }
-"""The names are OpenSSL's `SSL_R_*`."""
+"""The reason for each of OpenSSL's `SSL_R_*` names, in a handshake with a client."""
 
 
 def reason_with_client(error: OSError) -> Reason:
@@ -65,7 +71,8 @@ def reason_with_client(error: OSError) -> Reason:
 def reason_with_backend(error: OSError, otherwise: Reason) -> Reason:
     """Return why TLS with a backend has failed; `otherwise` if `error` is not OpenSSL's.
 
-    With TLS 1.3, a backend rejects this node's certificate only after the handshake.
+    The error need not be from the handshake: with TLS 1.3, this node learns only afterwards that a
+    backend has rejected its certificate.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         return Reason.BACKEND_CERT_EXPIRED if error.verify_code == _EXPIRED else Reason.BACKEND_CERT

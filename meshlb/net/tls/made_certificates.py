@@ -1,7 +1,7 @@
-"""Certificates that a node makes itself, and certificates that are not in a file.
+"""Generates self-signed certificates, and gives certificates in memory a path for `ssl` to load.
 
-Listeners present a self-signed certificate until an authority has issued theirs. Another kind
-answers a TLS-ALPN challenge (RFC 8737). This module is loaded only if a listener needs it.
+Listeners present a self-signed certificate until an ACME CA has issued theirs. Another kind answers
+a TLS-ALPN challenge (RFC 8737). This module is imported only if a listener needs it.
 """
 
 import functools
@@ -23,15 +23,15 @@ from meshlb.core.protocols.http.forwarded import as_ip
 from meshlb.files.memory_files import file_with
 
 LIFE: Final = timedelta(days=90)
-"""The lifetime of a certificate: longer than any authority should take to issue one."""
+"""The lifetime of a self-signed certificate: longer than any CA should take to issue one."""
 
 _SUBJECT: Final = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "meshlb")])
 _ACME_IDENTIFIER: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
-_OCTET_STRING: Final = 4
+_OCTET_STRING: Final = 4  # The tag in DER.
 
 
 def new_key() -> bytes:
-    """Return a new private key for a certificate, PEM."""
+    """Return a new private key for a certificate, in PEM."""
     return _packed(ec.generate_private_key(ec.SECP256R1()))
 
 
@@ -40,10 +40,10 @@ def _packed(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def alternative_names(names: Iterable[str]) -> x509.SubjectAlternativeName:
-    """Return `names`, which may include IP addresses, as the extension of a certificate."""
-    ips = ((name, as_ip(name)) for name in names)
+    """Return the subjectAltName extension for `names`, which may include IP addresses."""
+    names_and_ips = ((name, as_ip(name)) for name in names)
     return x509.SubjectAlternativeName(
-        [x509.DNSName(name) if ip is None else x509.IPAddress(ip) for name, ip in ips]
+        [x509.DNSName(name) if ip is None else x509.IPAddress(ip) for name, ip in names_and_ips]
     )
 
 
@@ -53,7 +53,7 @@ def self_signed(names: Sequence[str]) -> CertificatePair:
 
 
 def is_made_here(certificate: x509.Certificate) -> bool:
-    """Return whether `certificate` is one of `self_signed`."""
+    """Return whether `certificate` has the issuer that `self_signed` gives its certificates."""
     return issuer_of(certificate) == _SUBJECT
 
 
@@ -64,15 +64,17 @@ def placeholder() -> CertificatePair:
 
 
 def proof(name: str, digest: bytes) -> CertificatePair:
-    """Return the certificate that proves control of `name` to an authority.
+    """Return the certificate that answers an ACME TLS-ALPN challenge for `name`.
 
-    `digest` is that of the key authorization.
+    `digest` is the SHA-256 digest of the challenge's key authorization.
     """
     value = bytes([_OCTET_STRING, len(digest)]) + digest
     return _make_self_signed([name], x509.UnrecognizedExtension(_ACME_IDENTIFIER, value))
 
 
-def _make_self_signed(names: Sequence[str], proof: x509.ExtensionType | None) -> CertificatePair:
+def _make_self_signed(
+    names: Sequence[str], acme_extension: x509.ExtensionType | None
+) -> CertificatePair:
     key = ec.generate_private_key(ec.SECP256R1())
     now = datetime.now(UTC)
     builder = (
@@ -86,8 +88,8 @@ def _make_self_signed(names: Sequence[str], proof: x509.ExtensionType | None) ->
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(alternative_names(names), critical=False)
     )
-    if proof is not None:
-        builder = builder.add_extension(proof, critical=True)
+    if acme_extension is not None:
+        builder = builder.add_extension(acme_extension, critical=True)
     certificate = builder.sign(key, hashes.SHA256())
     return CertificatePair(certificate.public_bytes(Encoding.PEM), _packed(key))
 

@@ -44,18 +44,22 @@ _TICKET_BUG: Final = "internal error while handling a TLS session ticket"
 
 _IV_BYTES: Final = 16
 _POINTER_BYTES: Final = ctypes.sizeof(c_void_p)
-_SET_MODE, _SET_SESSION_CACHE_MODE = 33, 44
-_NO_AUTO_CHAIN: Final = 8
-_NO_ANSWER, _OPENED, _OPENED_RENEW = 0, 1, 2
-_SEALED: Final = 1
-_UTF8, _OCTETS = 4, 5
-_CHOSEN, _ALERT = 0, 2
-_REFUSE, _GO_ON = 0, 1
+
+_SET_MODE, _SET_SESSION_CACHE_MODE = 33, 44  # Commands of SSL_CTX_ctrl(3).
+_NO_AUTO_CHAIN: Final = 8  # SSL_MODE_NO_AUTO_CHAIN
+_NO_ANSWER, _OPENED, _OPENED_RENEW = 0, 1, 2  # Results of the ticket callback when it decrypts.
+_SEALED: Final = 1  # Its result when it encrypts.
+_UTF8, _OCTETS = 4, 5  # Types of an OSSL_PARAM.
+_CHOSEN, _ALERT = 0, 2  # Results of the ALPN callback.
+_REFUSE, _GO_ON = 0, 1  # Results of the ClientHello callback.
 _SERVER_NAME, _CURVES, _SCHEMES, _ALPN, _VERSIONS = 0, 10, 13, 16, 43
 """The numbers of extensions in a ClientHello."""
 
 _BEFORE_NAME_BYTES: Final = 5
-"""Two lengths and a type precede the server name; OpenSSL refuses a list of several names."""
+"""The offset of the name in the server_name extension, after two lengths and a type.
+
+There is only one name, since OpenSSL refuses a list of several.
+"""
 
 
 class UnavailableError(Exception):
@@ -63,10 +67,12 @@ class UnavailableError(Exception):
 
 
 class Callbacks(NamedTuple):
-    """The addresses of the C versions of this module's callbacks."""
+    """The addresses of the C fast path's versions of this module's callbacks."""
 
     tickets: int
-    """The ticket callback, which finds `_Tickets.find` in the context's application data."""
+    """The ticket callback. It gets its keys from `_Tickets.find`, whose address is stored in the
+    context's application data.
+    """
     alpn: int
     """The ALPN callback, whose argument is the tuple of protocols."""
 
@@ -75,7 +81,7 @@ class Hello(NamedTuple):
     """The parts of a ClientHello that decide on certificates; empty bytes for missing ones."""
 
     connection: int
-    """See `OpenSsl.connection_of`."""
+    """The address of OpenSSL's `SSL` object for the connection."""
     server_name: bytes
     protocols: bytes
     """The content of the ALPN extension."""
@@ -83,7 +89,7 @@ class Hello(NamedTuple):
 
 
 KeyParts = tuple[bytes, bytes, bytes]
-"""The fields of a `TicketKey`."""
+"""The name, the cipher key and the HMAC key of a `TicketKey`."""
 
 
 class _Parameter(Structure):
@@ -124,10 +130,10 @@ def refusing(
 
 
 class OpenSsl:
-    """The functions of the library; made by `find`, which checks that they can be used.
+    """The ctypes bindings for OpenSSL; made by `find`, which checks that they can be used.
 
-    A method that returns an object has set a callback: that object has to live as long as the
-    context, and as long as every connection made with it.
+    The methods that install a callback return an opaque object, which the caller has to keep alive
+    as long as the context, and as long as every connection made with it.
     """
 
     def __init__(self, library: ctypes.PyDLL) -> None:
@@ -173,41 +179,50 @@ class OpenSsl:
         self._decode_session = function(
             "d2i_SSL_SESSION", c_void_p, c_void_p, POINTER(c_char_p), c_long
         )
-        init = (c_void_p, c_void_p, c_void_p, c_char_p, c_void_p)
-        self._encrypt = function("EVP_EncryptInit_ex", c_int, *init)
-        self._decrypt = function("EVP_DecryptInit_ex", c_int, *init)
+        init_argument_types = (c_void_p, c_void_p, c_void_p, c_char_p, c_void_p)
+        self._encrypt = function("EVP_EncryptInit_ex", c_int, *init_argument_types)
+        self._decrypt = function("EVP_DecryptInit_ex", c_int, *init_argument_types)
         self._authenticate = function(
             "EVP_MAC_CTX_set_params", c_int, c_void_p, POINTER(_Parameter)
         )
-        fetch = function("EVP_CIPHER_fetch", c_void_p, c_void_p, c_char_p, c_char_p)
-        self._cipher = fetch(None, b"AES-256-CBC", None)
+        fetch_cipher = function("EVP_CIPHER_fetch", c_void_p, c_void_p, c_char_p, c_char_p)
+        self._cipher = fetch_cipher(None, b"AES-256-CBC", None)
         if not self._cipher:
             raise AttributeError("AES-256-CBC")
 
     def function(self, name: str, result: Any, *arguments: Any) -> Any:
         """Return a function of the library, given the `ctypes` of its result and arguments."""
-        found = getattr(self._library, name)
-        found.restype = result
-        found.argtypes = arguments
-        return found
+        c_function = getattr(self._library, name)
+        c_function.restype = result
+        c_function.argtypes = arguments
+        return c_function
 
     def share_tickets(
         self,
         context: ssl.SSLContext,
         keys: TicketKeys,
         now: Callable[[], float],
-        compiled: Callbacks | None = None,
+        c_callbacks: Callbacks | None = None,
     ) -> object:
-        """Make `context` encrypt and decrypt session tickets with `keys`."""
-        pointer = _word(context, 0)
+        """Make `context` encrypt and decrypt session tickets with `keys`.
+
+        Args:
+            now: returns the time by which the keys rotate.
+            c_callbacks: the C callbacks, to use in place of the one in Python.
+
+        Returns:
+            An object that the caller has to keep alive.
+        """
+        ssl_ctx = _word(context, 0)
         tickets = _Tickets(self, keys, now)
         # After a bug, the client makes a full handshake instead.
         find_key = refusing(tickets.find, None, _TICKET_BUG)
-        answer = refusing(tickets.answer, _NO_ANSWER, _TICKET_BUG)
-        self._set_data(pointer, 0, id(find_key))
-        callback = _TicketCallback(compiled.tickets if compiled else answer)
-        self._set_ticket_callback(pointer, callback)
-        self._set_timeout(pointer, TICKET_LIFETIME_S)
+        python_callback = refusing(tickets.answer, _NO_ANSWER, _TICKET_BUG)
+        # The C callback reads this address, to call `find_key`.
+        self._set_data(ssl_ctx, 0, id(find_key))
+        callback = _TicketCallback(c_callbacks.tickets if c_callbacks else python_callback)
+        self._set_ticket_callback(ssl_ctx, callback)
+        self._set_timeout(ssl_ctx, TICKET_LIFETIME_S)
         return callback, find_key
 
     def store_no_sessions(self, context: ssl.SSLContext) -> None:
@@ -222,12 +237,16 @@ class OpenSsl:
         self,
         context: ssl.SSLContext,
         protocols: tuple[bytes, ...],
-        compiled: Callbacks | None = None,
+        c_callbacks: Callbacks | None = None,
     ) -> object:
         """Make `context` refuse clients whose ALPN offers none of `protocols` (RFC 7301 3.2).
 
         Args:
             protocols: in order of preference; the first one that the client offers is chosen.
+            c_callbacks: the C callbacks, to use in place of the one in Python.
+
+        Returns:
+            An object that the caller has to keep alive.
         """
 
         def choose(
@@ -235,20 +254,22 @@ class OpenSsl:
         ) -> int:
             """Choose as SSL_CTX_set_alpn_select_cb(3) says; the result points into the offer."""
             offered = ctypes.string_at(offer, offer_bytes)
-            places: dict[bytes, int] = {}
-            at = 0
-            while at < len(offered):
-                begin = at + 1
-                at = at + 1 + offered[at]
-                places.setdefault(offered[begin:at], begin)
+            # Each offered protocol is a length byte, followed by its name.
+            name_offsets: dict[bytes, int] = {}
+            offset = 0
+            while offset < len(offered):
+                name_offset = offset + 1
+                offset = offset + 1 + offered[offset]
+                name_offsets.setdefault(offered[name_offset:offset], name_offset)
+
             for protocol in protocols:
-                if protocol in places:
-                    chosen[0] = offer + places[protocol]
+                if protocol in name_offsets:
+                    chosen[0] = offer + name_offsets[protocol]
                     chosen_bytes[0] = len(protocol)
                     return _CHOSEN
             return _ALERT
 
-        callback = _AlpnCallback(compiled.alpn if compiled else refusing(choose, _ALERT))
+        callback = _AlpnCallback(c_callbacks.alpn if c_callbacks else refusing(choose, _ALERT))
         self._set_alpn_callback(_word(context, 0), callback, id(protocols))
         return callback, protocols
 
@@ -261,8 +282,12 @@ class OpenSsl:
         self._clear_errors()
         self._set_client_cas(_word(context, 0), stack)  # The context owns them now.
 
-    def watch_offers(self, context: ssl.SSLContext, note: Callable[[Hello], None]) -> object:
-        """Call `note` with each ClientHello, before its server name and ticket are handled."""
+    def watch_offers(self, context: ssl.SSLContext, on_hello: Callable[[Hello], None]) -> object:
+        """Call `on_hello` with each ClientHello, before its server name and ticket are handled.
+
+        Return an object that the caller has to keep alive.
+        """
+        # These are output arguments, in which OpenSSL says where a field of the ClientHello is.
         start = c_void_p()
         size = c_size_t()
 
@@ -270,7 +295,7 @@ class OpenSsl:
             found = self._extension_of(connection, number, start, size)
             return ctypes.string_at(start.value or 0, size.value) if found == 1 else b""
 
-        def look(connection: int, alert: Any, _: int) -> int:
+        def handle_hello(connection: int, alert: Any, _: int) -> int:
             """Read the offer; see SSL_CTX_set_client_hello_cb(3)."""
             ciphers_bytes = self._ciphers_of(connection, start)
             offer = ClientOffer(
@@ -280,10 +305,10 @@ class OpenSsl:
                 curves=extension(connection, _CURVES),
             )
             name = extension(connection, _SERVER_NAME)[_BEFORE_NAME_BYTES:]
-            note(Hello(connection, name, extension(connection, _ALPN), offer))
+            on_hello(Hello(connection, name, extension(connection, _ALPN), offer))
             return _GO_ON
 
-        callback = _HelloCallback(refusing(look, _REFUSE))
+        callback = _HelloCallback(refusing(handle_hello, _REFUSE))
         self._set_hello_callback(_word(context, 0), callback, None)
         return callback
 
@@ -306,6 +331,7 @@ class OpenSsl:
         session = self._session_of(self.connection_of(tls))
         if not (session and self._has_ticket(session)):
             return None
+        # Without a buffer, the encoder only returns the size that it needs.
         if (size_bytes := self._encode_session(session, None)) <= 0:
             self._clear_errors()
             return None
@@ -339,16 +365,21 @@ class OpenSsl:
 
 
 class _Tickets:
-    """The ticket callback of one context."""
+    """The session ticket callback of one context, which gives OpenSSL the key for each ticket.
+
+    Arguments of type `int` are OpenSSL's pointers, except for the flag that says whether to
+    encrypt.
+    """
 
     def __init__(self, openssl: OpenSsl, keys: TicketKeys, now: Callable[[], float]) -> None:
         self._openssl = openssl
         self._keys = keys
         self._now = now
         self._parameters: dict[bytes, Any] = {}
+        """The `OSSL_PARAM` array that sets up the HMAC, cached by the name of each ticket key."""
 
     def find(self, name: bytes) -> KeyParts | None:
-        """Return the ticket key `name`, or the current encryption key if empty."""
+        """Return the ticket key `name`, or None; an empty name gives the key that now encrypts."""
         key = self._keys.opening(name, self._now()) if name else self._keys.sealing(self._now())
         return None if key is None else (key.name, key.cipher, key.mac)
 
@@ -360,43 +391,49 @@ class _Tickets:
             return self._seal(name, iv, cipher, mac)
         return self._open(connection, name, iv, cipher, mac)
 
-    def _seal(self, name: int, iv: int, cipher: int, mac: int) -> int:
+    def _seal(self, name: int, iv: int, cipher_ctx: int, mac_ctx: int) -> int:
+        """Write the key's name and a new IV for a ticket, and set up its cipher and HMAC."""
         key = self._keys.sealing(self._now())
         ctypes.memmove(name, key.name, TICKET_NAME_BYTES)
         ctypes.memmove(iv, os.urandom(_IV_BYTES), _IV_BYTES)
         openssl = self._openssl
-        done = openssl._encrypt(cipher, openssl._cipher, None, key.cipher, iv)
-        return _SEALED if done == 1 and self._authenticated(mac, key) else _NO_ANSWER
+        status = openssl._encrypt(cipher_ctx, openssl._cipher, None, key.cipher, iv)
+        return _SEALED if status == 1 and self._authenticated(mac_ctx, key) else _NO_ANSWER
 
-    def _open(self, connection: int, name: int, iv: int, cipher: int, mac: int) -> int:
+    def _open(self, connection: int, name: int, iv: int, cipher_ctx: int, mac_ctx: int) -> int:
+        """Set up the cipher and the HMAC for a client's ticket, if its key is known."""
         now = self._now()
         key = self._keys.opening(ctypes.string_at(name, TICKET_NAME_BYTES), now)
         if key is None:
             return _NO_ANSWER
         openssl = self._openssl
-        done = openssl._decrypt(cipher, openssl._cipher, None, key.cipher, iv)
-        if done != 1 or not self._authenticated(mac, key):
+        status = openssl._decrypt(cipher_ctx, openssl._cipher, None, key.cipher, iv)
+        if status != 1 or not self._authenticated(mac_ctx, key):
             return _NO_ANSWER
+
         if openssl._version_of(connection) < ssl.TLSVersion.TLSv1_3 and (
             key.name == self._keys.sealing(now).name
         ):
             return _OPENED
-        # In TLS 1.3 a ticket is valid for one connection only, so each resumption needs a new one.
+        # Issue a new ticket. Either this one has an old key, or it is for TLS 1.3, where a ticket
+        # is valid for one connection only.
         return _OPENED_RENEW
 
-    def _authenticated(self, mac: int, key: TicketKey) -> bool:
+    def _authenticated(self, mac_ctx: int, key: TicketKey) -> bool:
         """Set the key of the HMAC; return False if OpenSSL refuses it."""
         parameters = self._parameters.get(key.name)
         if parameters is None:
+            # This key is new here, so first drop the entries of keys that are no longer valid.
             self._parameters = {
-                name: kept
-                for name, kept in self._parameters.items()
+                name: cached
+                for name, cached in self._parameters.items()
                 if self._keys.opening(name, self._now()) is not None
             }
+            # The third element stays zero, which ends the array.
             parameters = self._parameters[key.name] = (_Parameter * 3)(
                 _parameter(b"key", _OCTETS, key.mac), _parameter(b"digest", _UTF8, b"SHA256")
             )
-        return bool(self._openssl._authenticate(mac, parameters) == 1)
+        return bool(self._openssl._authenticate(mac_ctx, parameters) == 1)
 
 
 def _parameter(name: bytes, kind: int, content: bytes) -> _Parameter:
@@ -408,7 +445,11 @@ def _parameter(name: bytes, kind: int, content: bytes) -> _Parameter:
 
 
 def _word(holder: object, index: int) -> int:
-    """Return the pointer at position `index` after the header of a CPython object."""
+    """Return the pointer at position `index` after the header of a CPython object.
+
+    In an `SSLContext`, position 0 is OpenSSL's `SSL_CTX`. In the `_ssl` object of a connection, 1
+    is OpenSSL's `SSL`, and 2 is the `SSLContext`.
+    """
     offset = object.__basicsize__ + index * _POINTER_BYTES
     return c_void_p.from_address(id(holder) + offset).value or 0
 
@@ -444,14 +485,18 @@ def why_unavailable() -> str:
 
 
 def _check_layout(openssl: OpenSsl) -> None:
-    """Check known values in both kinds of object before any pointer in them is followed."""
+    """Raise `UnavailableError` unless Python's TLS objects have their pointers where expected.
+
+    Known values are checked in a context and in a connection, before the pointers are relied on.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    before = _word(context, 1)
+    alpn_before = _word(context, 1)
     context.set_alpn_protocols(["layout"])
-    after = _word(context, 1)
-    # The pointer to the protocols comes after that to the context, and was null.
-    if before or not after or ctypes.string_at(after, 7) != b"\x06layout":
+    alpn_after = _word(context, 1)
+    # The pointer to the ALPN protocols comes after that to the `SSL_CTX`, and was null at first.
+    if alpn_before or not alpn_after or ctypes.string_at(alpn_after, 7) != b"\x06layout":
         raise UnavailableError("an SSLContext is not laid out as expected")
+
     tls = context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="layout")
     inner = ssl_internals.inner_object(tls)
     if _word(inner, 2) != id(context) or (

@@ -20,22 +20,35 @@ from meshlb.net.tls.to_clients import ServerTls
 
 
 def port_tls(
-    settings: Settings, table: PortTlsSettings, *, name: str, bind: Address | UnixPath
+    settings: Settings, port_settings: PortTlsSettings, *, name: str, bind: Address | UnixPath
 ) -> ServerTls:
-    """Load the TLS settings in `table`; `name` is their section, such as `admin`.
+    """Load the TLS settings of the admin API or the Redis port.
+
+    Args:
+        settings: the node's whole configuration.
+        port_settings: the port's `listener_settings` table in it.
+        name: the port's section in the configuration, such as `admin`.
+        bind: the address that the port listens on.
 
     Raises:
         ValueError: one of the files cannot be used.
     """
-    options = {key: value for key, value in vars(table).items() if key in TlsSettings.model_fields}
+    # Translate the port's settings into a listener's, which has the same names for them.
+    options = {
+        key: value for key, value in vars(port_settings).items() if key in TlsSettings.model_fields
+    }
     try:
         with ExitStack() as files:
-            if table.issuer_file is not None:
-                names = dict.fromkeys([*table.names, *_own_names(settings, bind)])
-                pair = Issuer(table.issuer_file).issue(alternative_names(names))
-                options["cert"] = options["key"] = files.enter_context(as_file(pair))
-            tls = TlsSettings.model_construct(**options, resumption=False)
-            return ServerTls(tls, listener=name, protocols=(), secrets=(), now=time.time)
+            if port_settings.issuer_file is not None:
+                names = dict.fromkeys([*port_settings.names, *_own_names(settings, bind)])
+                certificate_and_key = Issuer(port_settings.issuer_file).issue(
+                    alternative_names(names)
+                )
+                options["cert"] = options["key"] = files.enter_context(as_file(certificate_and_key))
+            listener_settings = TlsSettings.model_construct(**options, resumption=False)
+            return ServerTls(
+                listener_settings, listener=name, protocols=(), secrets=(), now=time.time
+            )
     except (ConfigError, OSError) as error:
         raise ValueError(f"{name}.tls: {error.__cause__ or error}") from error
 
@@ -48,11 +61,12 @@ def _own_names(settings: Settings, bind: Address | UnixPath) -> list[str]:
         hosts.append(bind.host)
     if (cluster := settings.cluster) is not None:
         hosts += [cluster.bind.host, (cluster.advertise or cluster.bind).host]
-        hosts += [str(each.ip) for each in cluster.addresses]
+        hosts += [str(floating_address.ip) for floating_address in cluster.addresses]
     return [host.lower() for host in hosts if _fits_certificate(host)]
 
 
 def _fits_certificate(host: str) -> bool:
+    """Return whether a certificate can name `host`: a DNS name, or a specific IP address."""
     if (ip := as_ip(host)) is not None:
         return not ip.is_unspecified
     return host.isascii() and re.fullmatch(DNS_NAME, host) is not None

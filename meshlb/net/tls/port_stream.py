@@ -11,40 +11,47 @@ from meshlb.net.tls.channel import RECORD_BYTES, openssl_of_python
 from meshlb.net.tls.to_clients import ServerTls, TlsProof, late_refusal, proof_of
 
 
-def begins_tls(first: bytes | None) -> bool:
+def begins_tls(first_byte: bytes | None) -> bool:
     """Return whether a client's first byte is that of a handshake record (RFC 8446, 5.1)."""
-    return first == b"\x16"
+    return first_byte == b"\x16"
 
 
 class PortStream:
     """A `TlsChannel` with the methods of a trio stream.
 
     Attributes:
-        proof: the result of the handshake.
+        proof: the TLS version and the client's certificates; None until the handshake is done.
     """
 
     def __init__(self, sock: trio.socket.SocketType, server: ServerTls) -> None:
         """Use a duplicate of `sock`, which remains the caller's."""
-        self._server = server  # It owns callbacks of the channel, and a reload replaces it.
+        # `server` owns the channel's callbacks, so keep it alive even if a reload replaces it.
+        self._server = server
         self.channel = server.wrap(sock.dup().detach())
         self.proof: TlsProof | None = None
 
     async def shake_hands(self, scheduler: Scheduler | None = None) -> None:
-        """Complete the handshake, or raise `OSError`; `scheduler` gives each step its turn."""
+        """Complete the handshake, or raise `OSError`.
+
+        If there is a `scheduler`, which spreads expensive work over time, it runs each step.
+        """
         step = self.channel.shake_hands
         stage = Stage.NEW
-        while awaited := step() if scheduler is None else await scheduler.run(step, stage):
-            stage = Stage.BEGUN
-            if awaited == select.EPOLLIN:
+        # Each step returns the epoll event to wait for, or 0 once the handshake is done.
+        while event := (step() if scheduler is None else await scheduler.run(step, stage)):
+            stage = Stage.BEGUN  # A handshake in progress has priority over new ones.
+            if event == select.EPOLLIN:
                 await trio.lowlevel.wait_readable(self.channel)
             else:
                 await trio.lowlevel.wait_writable(self.channel)
+
+        # Without direct access to OpenSSL, some checks are possible only after the handshake.
         if openssl_of_python() is None and (refusal := late_refusal(self.channel.tls)):
             raise ConnectionAbortedError(refusal[1])
         self.proof = proof_of(self.channel)
 
     async def receive_some(self, size_bytes: int) -> bytes:
-        """Return the next bytes of the client; none at the end."""
+        """Return the next bytes from the client; empty at the end of the stream."""
         await trio.lowlevel.checkpoint()
         while True:
             try:
@@ -56,20 +63,20 @@ class PortStream:
 
     async def send_all(self, chunk: bytes) -> None:
         """Return once the kernel has taken all of `chunk`."""
-        rest = memoryview(chunk)
-        while rest:
+        unsent = memoryview(chunk)
+        while unsent:
             await trio.lowlevel.checkpoint()
             if self.channel.fileno() < 0:
                 raise trio.ClosedResourceError
             try:
-                rest = rest[self.channel.send(rest) :]
+                unsent = unsent[self.channel.send(unsent) :]
             except BlockingIOError:
                 await trio.lowlevel.wait_writable(self.channel)
             except OSError as error:
                 raise trio.BrokenResourceError from error
 
     async def aclose(self) -> None:
-        """Do as `close`."""
+        """Close the connection."""
         self.close()
         await trio.lowlevel.checkpoint()
 
@@ -81,7 +88,10 @@ class PortStream:
 
 
 async def wait_for_end(sock: trio.socket.SocketType) -> None:
-    """Discard what a refused client sends: closing now would reset it before it reads why."""
+    """Half-close a refused client's connection, and discard its bytes until it closes too.
+
+    Closing with unread bytes would send a reset, and the client might not read why it was refused.
+    """
     with suppress(OSError):
         sock.shutdown(socket.SHUT_WR)
         while await sock.recv(RECORD_BYTES):

@@ -1,8 +1,8 @@
 """Rechecks a listener's connected clients when a client certificate or a CRL expires.
 
-A connection may outlive its certificate. Only the earliest expiry is stored: each recheck
-(`access_policy`) reports the expiry of every remaining client, so one that leaves needs no
-clean-up.
+A connection may outlive its certificate. Only the earliest expiry is stored, so a client that
+leaves needs no clean-up. That is enough because each recheck (see `access_policy`) reports the
+expiry of every remaining client again.
 """
 
 import math
@@ -24,32 +24,37 @@ take only a few percent of the CPU time.
 
 
 class RecheckAtExpiry:
-    """The next expiry among the clients of one listener.
+    """A timer for the next expiry among the clients of one listener.
 
     Attributes:
-        review: checks all connected clients.
+        review: the callback that rechecks all connected clients; the owner sets it.
     """
 
     def __init__(self, reactor: Reactor) -> None:
         self.review: Callable[[], None] = lambda: None
         self._reactor = reactor
         self._earliest = math.inf
+        """The earliest reported expiry as Unix time; infinity while no timer is running."""
         self._cooldown_until = -math.inf
+        """The monotonic time before which no further recheck starts, to limit their rate."""
 
-    def note(self, until: float) -> None:
-        """Call `review` when the wall clock reaches `until`, or earlier."""
-        if until < self._earliest:
+    def note(self, expires_at: float) -> None:
+        """Have `review` called when the wall clock reaches `expires_at`, or earlier."""
+        if expires_at < self._earliest:
             if self._earliest == math.inf:
                 self._reactor.schedule(self, self._reactor.now + CHECK_EVERY_S)
-            self._earliest = until
+            self._earliest = expires_at
 
     def note_review(self, until: float) -> None:
-        """Do as `note`, for a client that has just been checked again."""
+        """Record the expiry of a client that was just rechecked, and extend the cooldown."""
         self._cooldown_until = max(self._cooldown_until, self._reactor.now) + 1 / REVIEWS_PER_S_MAX
         self.note(until)
 
     def check_deadline(self, now: float) -> float | None:
-        """Call `review` if it is due; see `Deadlines`."""
+        """Call `review` if it is due; the reactor calls this when the timer fires.
+
+        Return when to check again, or None to stop the timer until `note` restarts it.
+        """
         if time.time() < self._earliest or now < self._cooldown_until:
             return now + CHECK_EVERY_S
         self._earliest = math.inf
@@ -57,6 +62,9 @@ class RecheckAtExpiry:
         return None
 
     def abort(self) -> None:
-        """Repeat a review that has failed, or clients with expired certificates would stay."""
+        """Schedule another recheck after one has raised an exception.
+
+        Otherwise clients with expired certificates would stay connected.
+        """
         self._earliest = math.inf
-        self.note(0.0)
+        self.note(0.0)  # A time in the past is due at the next poll.

@@ -1,7 +1,8 @@
 """Tests in memory whether a session of one TLS context can be resumed with another one.
 
-Shared tickets depend on details that Python does not guarantee (see `openssl`), so they are tested
-before they are used. No socket is opened.
+Nodes share their session ticket keys, so that a client can resume its session at any of them. That
+depends on details that Python does not guarantee (see `openssl`), so it is tested before it is
+used. No socket is opened.
 """
 
 import ssl
@@ -10,18 +11,19 @@ from typing import Final
 from meshlb.net.tls.client_sessions import ClientSession, offer_session, save_session
 
 _ROUNDS_MAX: Final = 10
+"""The most round trips that a handshake in memory is given."""
 
 
-def resumes_at(begin: ssl.SSLContext, resume: ssl.SSLContext) -> bool:
-    """Return whether a session of one server context can be resumed in another one."""
+def resumes_at(first_server: ssl.SSLContext, second_server: ssl.SSLContext) -> bool:
+    """Return whether a session from `first_server` can be resumed with `second_server`."""
     from meshlb.config.certificates.tls_policy import restricted
 
     client = restricted(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     client.check_hostname = False
     client.verify_mode = ssl.CERT_NONE
     try:
-        first = connect(client, begin)
-        return bool(connect(client, resume, save_session(first)).session_reused)
+        first_connection = connect(client, first_server)
+        return bool(connect(client, second_server, save_session(first_connection)).session_reused)
     except ssl.SSLError:
         return False
 
@@ -29,28 +31,29 @@ def resumes_at(begin: ssl.SSLContext, resume: ssl.SSLContext) -> bool:
 def connect(
     client: ssl.SSLContext, server: ssl.SSLContext, session: ClientSession | None = None
 ) -> ssl.SSLObject:
-    """Do a handshake; return the client's side, which has received its ticket.
+    """Do a handshake in memory; return the client's side, which has received its ticket.
 
     Raises:
         ssl.SSLError: the handshake has failed.
     """
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
-    near = client.wrap_bio(back, there)
-    offer_session(near, session)
-    far = server.wrap_bio(there, back, server_side=True)
-    near_done = far_done = False
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client_side = client.wrap_bio(to_client, to_server)
+    offer_session(client_side, session)
+    server_side = server.wrap_bio(to_server, to_client, server_side=True)
+    is_client_done = is_server_done = False
     for _ in range(_ROUNDS_MAX):
-        near_done = near_done or _step(near)
-        far_done = far_done or _step(far)
-        if near_done and far_done:
+        is_client_done = is_client_done or _step(client_side)
+        is_server_done = is_server_done or _step(server_side)
+        if is_client_done and is_server_done:
             break
-    far.write(b"!")
-    near.read(1)  # Tickets arrive before this byte.
-    return near
+    server_side.write(b"!")
+    client_side.read(1)  # Tickets arrive before this byte.
+    return client_side
 
 
 def _step(side: ssl.SSLObject) -> bool:
+    """Advance one side of the handshake; return whether that side is done."""
     try:
         side.do_handshake()
     except ssl.SSLWantReadError:

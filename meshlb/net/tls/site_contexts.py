@@ -22,23 +22,30 @@ class SiteContexts(Generic[T]):
     """The certificates of sites that clients have asked for so far."""
 
     def __init__(self, sites: Sites, load: Callable[[Path], Candidate[T]]) -> None:
-        """Read no file yet; `load` does, or raises `ValueError`."""
+        """Read no file yet; `load` reads one when it is needed, or raises `ValueError`."""
         self._sites = sites
         self._load = load
         self._loaded: dict[Path, Candidate[T] | None] = {}
-        """Certificates by path; None if unusable. A file's name changes with its content."""
+        """The certificates by path; None for an unusable file. A file's name changes with its
+        content, so an entry does not become stale.
+        """
 
     def use(self, sites: Sites, changed: Iterable[str]) -> None:
-        """Use other sites from now on, which differ only in the `changed` hosts."""
-        before = self._sites
+        """Switch to `sites`, and forget the certificates that their hosts no longer have.
+
+        `changed` are the hosts in which they differ from the current sites.
+        """
+        previous = self._sites
         self._sites = sites
         for host in changed:
-            old = before.hosts.get(host)
-            new = sites.hosts.get(host)
-            for path in {*(old.certificates if old else ())} - {*(new.certificates if new else ())}:
+            old_site = previous.hosts.get(host)
+            new_site = sites.hosts.get(host)
+            old_paths = {*(old_site.certificates if old_site else ())}
+            new_paths = {*(new_site.certificates if new_site else ())}
+            for path in old_paths - new_paths:
                 self._loaded.pop(path, None)
-        if before.default_certificate not in (None, sites.default_certificate):
-            self._loaded.pop(before.default_certificate, None)
+        if previous.default_certificate not in (None, sites.default_certificate):
+            self._loaded.pop(previous.default_certificate, None)
 
     @property
     def default(self) -> Candidate[T] | None:
@@ -47,19 +54,28 @@ class SiteContexts(Generic[T]):
         return None if path is None else next(self._usable([path]), None)
 
     def find(self, host: str, name: str) -> Candidate[T] | None:
-        """Return the certificate that the site of `host` has for clients that ask for `name`."""
+        """Return the certificate that the site of `host` has for the SNI name `name`, or None.
+
+        `host` is the site's key, which may be a wildcard such as `*.example.com`.
+        """
         site = self._sites.hosts.get(host)
         if site is None or not site.certificates or not self._sites.lends_certificates(host, name):
             return None
-        names = {name, f"*.{name.partition('.')[2]}"}
-        for each in self._usable(site.certificates):
-            if not names.isdisjoint(each.names):
-                return each
-        if (default := self.default) is not None and not names.isdisjoint(default.names):
+
+        matching_names = {name, f"*.{name.partition('.')[2]}"}
+        for candidate in self._usable(site.certificates):
+            if not matching_names.isdisjoint(candidate.names):
+                return candidate
+
+        # None of the site's certificates is valid for the name. If the default one is, leave the
+        # client to that.
+        if (default := self.default) is not None and not matching_names.isdisjoint(default.names):
             return None
+        # The site's first `named_certificates` are used even if they are not valid for the name.
         return next(self._usable(site.certificates[: site.named_certificates]), None)
 
     def _usable(self, paths: Iterable[Path]) -> Iterator[Candidate[T]]:
+        """Yield the certificates at `paths`, loading them if needed; skip unusable ones."""
         for path in paths:
             if path not in self._loaded:
                 try:
@@ -73,6 +89,6 @@ class SiteContexts(Generic[T]):
 
 
 def _is_temporary(error: Exception) -> bool:
-    """Return whether the node has only been short of descriptors or memory."""
+    """Return whether `error` only means that the node was short of descriptors or memory."""
     causes = (error, error.__context__)
-    return any(getattr(each, "errno", None) in (EMFILE, ENFILE, ENOMEM) for each in causes)
+    return any(getattr(cause, "errno", None) in (EMFILE, ENFILE, ENOMEM) for cause in causes)

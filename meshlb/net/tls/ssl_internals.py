@@ -1,6 +1,6 @@
-"""The private names of Python's `ssl` that meshlb uses, and the public ways that replace them.
+"""Wraps the private parts of Python's `ssl` that meshlb uses, with fallbacks to its public API.
 
-If one name is missing, none is used, because `ssl` has then changed in unknown ways.
+If one private name is missing, none is used, because `ssl` has then changed in unknown ways.
 """
 
 import functools
@@ -19,6 +19,7 @@ _DER: Final = 2
 def missing_names() -> tuple[str, ...]:
     """Return the private names that this Python lacks."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    # Each key is a dotted path. Its first part is only a label for the object in the value.
     owners = {
         "SSLContext._wrap_socket": context,
         "SSLObject._sslobj": context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True),
@@ -31,6 +32,7 @@ def missing_names() -> tuple[str, ...]:
 
 
 def _has(owner: object, path: list[str]) -> bool:
+    """Return whether `owner` has the nested attribute whose names are in `path`."""
     return not path or (hasattr(owner, path[0]) and _has(getattr(owner, path[0]), path[1:]))
 
 
@@ -45,7 +47,8 @@ def wrap(
         return context._wrap_socket(  # type: ignore[attr-defined]  # as `SSLSocket` does
             owner, server_side, server_name, owner=owner
         )
-    # An `SSLSocket` takes the descriptor away, and closes it if it fails.
+    # Fall back to the public `SSLSocket`. It takes the descriptor away from the socket that it
+    # wraps, and closes the descriptor if it fails.
     kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
     with socket.socket(type=kind, proto=0, fileno=owner.detach()) as plain:
         tls: Any = context.wrap_socket(
@@ -55,10 +58,11 @@ def wrap(
             suppress_ragged_eofs=False,
             server_hostname=server_name,
         )
-    # Both share it from now on, so that a connection needs no second one. Only `owner` closes it.
+    # `owner` and `tls` share the descriptor from now on, so that a connection needs no second one.
+    # Only `owner` closes it.
     socket.socket.__init__(owner, type=kind, proto=0, fileno=tls.fileno())
     weakref.finalize(owner, tls.detach)
-    tls.wrapped_for = weakref.ref(owner)
+    tls.wrapped_for = weakref.ref(owner)  # For `with_owner`.
     return tls
 
 
@@ -70,7 +74,7 @@ def with_owner(callback: Callable[..., int | None]) -> Callable[..., int | None]
 
 
 def shut_down(tls: Any) -> None:
-    """Do as `ssl.SSLObject.unwrap`, for a result of `wrap`."""
+    """Send close_notify like `ssl.SSLObject.unwrap`; `tls` is a result of `wrap`."""
     if missing_names():
         tls.unwrap()
     else:
@@ -78,23 +82,23 @@ def shut_down(tls: Any) -> None:
 
 
 def inner_object(tls: Any) -> Any:
-    """Return the `_ssl` object of a connection, unless there are `missing_names`."""
+    """Return the private `_ssl` object inside `tls`; or `tls` itself if that cannot be used."""
     return tls if missing_names() else getattr(tls, "_sslobj", tls)
 
 
 def verified_chain(tls: Any) -> list[bytes]:
-    """Return the verified certificates in DER, from the peer's own to its CA; none if unknown."""
+    """Return the verified certificates in DER, from the peer's to its CA; empty if unknown."""
     if not missing_names():
-        return [each.public_bytes(_DER) for each in inner_object(tls).get_verified_chain() or ()]
+        return [cert.public_bytes(_DER) for cert in inner_object(tls).get_verified_chain() or ()]
     return list(tls.get_verified_chain()) if hasattr(tls, "get_verified_chain") else []
 
 
 def verified_ends(tls: Any) -> list[float]:
-    """Return the expiry of each certificate in the verified chain; `[0.0]` if unknown."""
+    """Return the Unix time at which each verified certificate expires; `[0.0]` if unknown."""
     if missing_names():
         return [0.0]
     chain = inner_object(tls).get_verified_chain() or ()
     try:
-        return [ssl.cert_time_to_seconds(each.get_info()["notAfter"]) for each in chain]
+        return [ssl.cert_time_to_seconds(cert.get_info()["notAfter"]) for cert in chain]
     except (ValueError, ssl.SSLError):  # Python cannot decode one of the names.
         return [0.0]

@@ -1,4 +1,4 @@
-"""TLS to the backends of a pool: the context, and connections with a finished handshake.
+"""Opens TLS connections to the backends of a pool, and builds the contexts for them.
 
 The latest TLS session of each backend is kept, so that the next handshake can resume it.
 """
@@ -39,7 +39,7 @@ from meshlb.net.tls.failures import reason_with_backend
 from meshlb.outcomes import Reason
 
 SESSIONS_MAX: Final = 4_096
-"""How many addresses and names have their latest session kept.
+"""The most pairs of backend address and SNI name for which the latest TLS session is kept.
 
 Beyond that all are forgotten, as backends may come and go.
 """
@@ -50,24 +50,28 @@ T = TypeVar("T")
 
 
 class _BackendContext(ssl.SSLContext):
-    """A context with the digests of the CA certificates in its `ca`."""
+    """A context that also has the digests of the CA certificates in the pool's `tls.ca`."""
 
     authorities: frozenset[bytes] = frozenset()
 
 
 _contexts = weakref.WeakValueDictionary[object, _BackendContext]()
+"""The contexts that pools share, by their CAs and options; see `_shared_context`."""
 
 
 class ServerNameError(Exception):
-    """A backend has no certificate for a name that a client has chosen, which is not its fault."""
+    """A backend has no certificate for the SNI name that was taken from a client's request.
+
+    That is not the backend's fault, so it is not an `UpstreamError`.
+    """
 
 
 class ClientTls:
     """The TLS settings of one pool, ready to use, with the latest session of each address.
 
     Attributes:
-        ageing: (not before, not after) of each backend's chain, if its renewal was overdue at the
-            last full handshake.
+        ageing: the validity period (not before, not after) of each backend's chain whose renewal
+            was overdue at the last full handshake, as Unix time. It is used for warnings.
         authorities: digests of the CA certificates that backends are verified with; empty if these
             are the system's, or if backends are not verified.
         context: the CAs to verify backends with, and the certificate to present to them.
@@ -91,19 +95,24 @@ class ClientTls:
                 self._http1_context = _shared_context(settings, is_http2=False)
         except (OSError, ValueError) as error:
             raise ConfigError([f"pool {pool}: tls: {error}"]) from error
+
         self.authorities = self.context.authorities
         self.ageing: dict[Address, tuple[float, float]] = {}
         self._sessions: dict[tuple[Address, str], tuple[ClientSession, float]] = {}
+        """The session to resume, and until when, by backend address and SNI name."""
         self._latest: weakref.WeakValueDictionary[tuple[Address, str], TlsChannel] = (
             weakref.WeakValueDictionary()
         )
+        """The latest connection for each address and SNI name, until its session has been saved."""
 
     def for_http1(self) -> "ClientTls":
-        """Return the same settings for HTTP/1, with sessions of their own; read no file."""
+        """Return a copy for HTTP/1, with TLS sessions of its own, without reading the files."""
         other = copy.copy(self)
         other.context = self._http1_context
         other._needs_http2 = False
-        other.ageing, other._sessions, other._latest = {}, {}, weakref.WeakValueDictionary()
+        other.ageing = {}
+        other._sessions = {}
+        other._latest = weakref.WeakValueDictionary()
         return other
 
     def name_of(self, address: Address) -> str:
@@ -119,13 +128,21 @@ class ClientTls:
         scheduler: Scheduler | None = None,
         host: str = "",
     ) -> TlsChannel:
-        """Return a TLS connection to a backend; see `connect` for arguments and errors."""
-        place = address, host or self.name_of(address)
-        until = own_time.current_time() + timeout_s
+        """Return a TLS connection to a backend, with its handshake done.
+
+        The arguments are those of this module's function `connect`.
+
+        Raises:
+            UpstreamError: the connection or the handshake has failed, or has timed out.
+            ServerNameError: the backend has no certificate for `host`.
+        """
+        address_and_name = address, host or self.name_of(address)
+        deadline = own_time.current_time() + timeout_s
         sock = await connect_tcp(address, timeout_s=timeout_s, first=first)
-        left_s = until - own_time.current_time()
+        remaining_s = deadline - own_time.current_time()
+
         try:
-            channel = await _in_turn(scheduler, partial(self._wrap, sock, place))
+            channel = await _in_turn(scheduler, partial(self._wrap, sock, address_and_name))
         except (OSError, ValueError) as error:
             sock.close()
             raise UpstreamError(
@@ -136,19 +153,20 @@ class ClientTls:
         except BaseException:
             sock.close()
             raise
+
         try:
-            with own_time.fail_after(left_s):
+            with own_time.fail_after(remaining_s):
                 await _shake_hands(channel, scheduler, self._settings.alt_names)
         except trio.TooSlowError:
             channel.close()
-            fault = f"{describe_address(address)}: no TLS handshake within {timeout_s:g} s"
-            raise UpstreamError(504, fault, outcome=Reason.CONNECT_TIMEOUT) from None
+            message = f"{describe_address(address)}: no TLS handshake within {timeout_s:g} s"
+            raise UpstreamError(504, message, outcome=Reason.CONNECT_TIMEOUT) from None
         except OSError as error:
             channel.close()
-            self._sessions.pop(place, None)
+            self._sessions.pop(address_and_name, None)
             if host and _is_about_name(error):
-                fault = f"{describe_address(address)}: no certificate for {host}"
-                raise ServerNameError(f"{fault}: {handshake_fault(error)}") from error
+                message = f"{describe_address(address)}: no certificate for {host}"
+                raise ServerNameError(f"{message}: {handshake_fault(error)}") from error
             raise UpstreamError(
                 502,
                 f"{describe_address(address)}: TLS handshake failed: {handshake_fault(error)}",
@@ -158,52 +176,66 @@ class ClientTls:
         except BaseException:
             channel.close()
             raise
+
         if self._needs_http2 and channel.tls.selected_alpn_protocol() != "h2":
             channel.close()
-            fault = (
+            message = (
                 f"{describe_address(address)}: the backend speaks TLS but does not offer HTTP/2"
                 " (ALPN)"
             )
-            raise UpstreamError(502, fault, outcome=Reason.NO_HTTP2)
+            raise UpstreamError(502, message, outcome=Reason.NO_HTTP2)
+
         if not channel.tls.session_reused:
             self._note_dates(address, channel, host)
         channel.requested_name = host
-        self._latest[place] = channel
+        self._latest[address_and_name] = channel
         return channel
 
     def _note_dates(self, address: Address, channel: TlsChannel, host: str) -> None:
-        """Note after a full handshake how long its session may resume, and what expires soon."""
-        ends = verified_until(channel.tls) if self._settings.verify else math.inf
-        channel.resumes_until = min(time.time() + RESUMED_S_MAX, ends)
-        if host:
-            return
-        self.ageing.pop(address, None)
-        if 0 < (left_s := ends - time.time()) < SOON.total_seconds():
-            own = channel.tls.getpeercert() or {}
-            begins = ssl.cert_time_to_seconds(str(own["notBefore"]))
-            if left_s < notice(timedelta(seconds=ends - begins), is_renewed=True).total_seconds():
-                cache(self.ageing, address, (begins, ends), SESSIONS_MAX)
+        """Record the expiry of a backend's certificates after a full handshake.
 
-    def _wrap(self, sock: socket.socket, place: tuple[Address, str]) -> TlsChannel:
-        session, until = self._session(place)
-        channel = TlsChannel(self.context, sock, server_name=place[1])
-        if time.time() < until:  # Nothing is verified at a resumption.
+        It limits how long the session may be resumed, and may cause a warning (see `ageing`).
+        """
+        not_after = verified_until(channel.tls) if self._settings.verify else math.inf
+        channel.resumes_until = min(time.time() + RESUMED_S_MAX, not_after)
+        if host:  # Warn only about the certificate for the pool's own server name.
+            return
+
+        self.ageing.pop(address, None)
+        if 0 < (remaining_s := not_after - time.time()) < SOON.total_seconds():
+            leaf = channel.tls.getpeercert() or {}
+            not_before = ssl.cert_time_to_seconds(str(leaf["notBefore"]))
+            lifetime = timedelta(seconds=not_after - not_before)
+            is_renewal_overdue = remaining_s < notice(lifetime, is_renewed=True).total_seconds()
+            if is_renewal_overdue:
+                cache(self.ageing, address, (not_before, not_after), SESSIONS_MAX)
+
+    def _wrap(self, sock: socket.socket, address_and_name: tuple[Address, str]) -> TlsChannel:
+        """Return a TLS channel over `sock`, set up to resume the latest session if allowed."""
+        session, resumable_until = self._session(address_and_name)
+        channel = TlsChannel(self.context, sock, server_name=address_and_name[1])
+        # Nothing is verified at a resumption, so a session is offered only for a limited time.
+        if time.time() < resumable_until:
             offer_session(channel.tls, session)
-        channel.resumes_until = until
+        channel.resumes_until = resumable_until
         return channel
 
-    def _session(self, place: tuple[Address, str]) -> tuple[ClientSession | None, float]:
-        """Return the latest session at an address for a server name, and when it ends.
+    def _session(self, address_and_name: tuple[Address, str]) -> tuple[ClientSession | None, float]:
+        """Return the latest session for an address and SNI name, and until when it may resume.
 
-        Tickets arrive after the handshake, on the latest connection.
+        Return (None, 0.0) if there is none. Tickets arrive only after the handshake, so the session
+        is taken from the latest connection when the next one needs it.
         """
-        latest = self._latest.get(place)
+        latest = self._latest.get(address_and_name)
         if latest is not None and latest.fileno() >= 0:
             session = save_session(latest.tls)
             if session is not None:
-                cache(self._sessions, place, (session, latest.resumes_until), SESSIONS_MAX)
-                del self._latest[place]  # Copying its session costs a tenth of a handshake.
-        return self._sessions.get(place, (None, 0.0))
+                cache(
+                    self._sessions, address_and_name, (session, latest.resumes_until), SESSIONS_MAX
+                )
+                # Save it only once: copying a session costs a tenth of a handshake.
+                del self._latest[address_and_name]
+        return self._sessions.get(address_and_name, (None, 0.0))
 
 
 async def connect(
@@ -215,12 +247,15 @@ async def connect(
     scheduler: Scheduler | None = None,
     host: str = "",
 ) -> socket.socket:
-    """Return a connection to a backend, in plain text or with TLS; see `connect_tcp`.
+    """Return a connection to a backend, in plain text if `tls` is None; see `connect_tcp`.
 
     Args:
-        scheduler: gives each step its turn; these waits are not part of `timeout_s`. None is for
-            probes, whose number does not grow with load, and which must not be delayed.
-        host: the server name that a request has chosen; see `ServerNameError`. Empty: the pool's.
+        first: bytes to send before any TLS, such as a PROXY header.
+        scheduler: spreads the expensive steps over time; waiting for it is not part of
+            `timeout_s`. None is for health probes, whose number does not grow with load, and which
+            must not be delayed.
+        host: the SNI name, if the request has chosen it; see `ServerNameError`. If it is empty,
+            the pool's server name is used.
     """
     if scheduler is not None:
         await scheduler.wait_turn(Stage.ADMITTED)
@@ -233,11 +268,17 @@ async def connect(
 
 def _check_alt_names(channel: TlsChannel, wanted: Collection[str]) -> None:
     """Fail as OpenSSL does, unless the backend's verified certificate has one of these names."""
-    hosts = {each.lower() for each in wanted if ":" not in each}
-    hosts |= {f"*.{each.partition('.')[2]}" for each in hosts if each.count(".") > 1}
-    accepted = {"DNS": hosts, "URI": {each for each in wanted if ":" in each}}
-    names: Any = (channel.tls.getpeercert() or {}).get("subjectAltName", ())
-    if not any((n.lower() if kind == "DNS" else n) in accepted.get(kind, ()) for kind, n in names):
+    # A name with a colon is a URI, such as a SPIFFE ID. A DNS name is also matched by a wildcard
+    # for its first label, if at least two labels remain.
+    dns_names = {name.lower() for name in wanted if ":" not in name}
+    dns_names |= {f"*.{name.partition('.')[2]}" for name in dns_names if name.count(".") > 1}
+    accepted = {"DNS": dns_names, "URI": {name for name in wanted if ":" in name}}
+
+    presented: Any = (channel.tls.getpeercert() or {}).get("subjectAltName", ())
+    if not any(
+        (value.lower() if kind == "DNS" else value) in accepted.get(kind, ())
+        for kind, value in presented
+    ):
         error = ssl.SSLCertVerificationError()
         error.reason = "CERTIFICATE_VERIFY_FAILED"
         error.verify_code = _HOSTNAME_MISMATCH
@@ -246,6 +287,7 @@ def _check_alt_names(channel: TlsChannel, wanted: Collection[str]) -> None:
 
 
 def _is_about_name(error: OSError) -> bool:
+    """Return whether a handshake may have failed because the backend lacks the SNI name."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return True  # An unknown name gets the default certificate, which may have any fault.
     return "UNRECOGNIZED_NAME" in (getattr(error, "reason", None) or "")
@@ -256,12 +298,13 @@ def _shared_context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendCon
 
     Parsing CAs takes long, and one BackendTLSPolicy can apply to hundreds of pools.
     """
-    if settings.cert is not None or (cas := _version_of_cas(settings)) is None:
+    # A context with a client certificate is not shared, nor one whose CAs cannot be compared.
+    if settings.cert is not None or (ca_version := _version_of_cas(settings)) is None:
         return _context(settings, is_http2=is_http2)
-    key = cas, settings.verify, bool(settings.alt_names), settings.min_version, is_http2
+    key = ca_version, settings.verify, bool(settings.alt_names), settings.min_version, is_http2
     if (context := _contexts.get(key)) is None:
         context = _context(settings, is_http2=is_http2)
-        if _version_of_cas(settings) == cas:  # A file may have been replaced meanwhile.
+        if _version_of_cas(settings) == ca_version:  # A file may have been replaced meanwhile.
             _contexts[key] = context
     return context
 
@@ -272,23 +315,31 @@ def _version_of_cas(settings: PoolTlsSettings) -> object:
         if settings.ca is not None:
             return settings.ca.read_bytes() if settings.ca.is_file() else None
         files = _files_of_system_cas() if settings.verify else ()
-        return frozenset((each.st_ino, each.st_size, each.st_ctime_ns) for each in files)
+        return frozenset((stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in files)
     except OSError:
         return None
 
 
 def _files_of_system_cas() -> Iterator[os.stat_result]:
-    """Yield the files that OpenSSL may read; a context never forgets a CA that it has read."""
-    system = ssl.get_default_verify_paths()
-    if system.cafile:
-        yield Path(system.cafile).stat()
-    for folder in os.environ.get(system.openssl_capath_env, system.openssl_capath).split(":"):
+    """Yield the status of each file with system CAs that OpenSSL may read.
+
+    A context never forgets a CA that it has read, so it is not reused once these files change.
+    """
+    default_paths = ssl.get_default_verify_paths()
+    if default_paths.cafile:
+        yield Path(default_paths.cafile).stat()
+    for folder in os.environ.get(
+        default_paths.openssl_capath_env, default_paths.openssl_capath
+    ).split(":"):
         with suppress(FileNotFoundError), os.scandir(folder) as entries:
             # OpenSSL looks only for names such as `5ed36f99.0`.
-            yield from (e.stat() for e in entries if e.name[-1].isdigit() and e.is_file())
+            yield from (
+                entry.stat() for entry in entries if entry.name[-1].isdigit() and entry.is_file()
+            )
 
 
 def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
+    """Build a new context for backends from the files and options in `settings`."""
     from meshlb.config.certificates.loading import Authorities, load_certificate
     from meshlb.config.certificates.tls_policy import restricted
 
@@ -299,6 +350,7 @@ def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Python 3.11.2 sets this option itself: a truncated response would pass as complete.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # OpenSSL 1.1.1 lacks it.
+    # With `alt_names`, `_check_alt_names` takes the place of OpenSSL's check of the name.
     context.check_hostname = settings.verify and not settings.alt_names
     if not settings.verify:
         context.verify_mode = ssl.CERT_NONE
@@ -313,6 +365,7 @@ def _context(settings: PoolTlsSettings, *, is_http2: bool) -> _BackendContext:
 
 
 async def _in_turn(scheduler: Scheduler | None, step: Callable[[], T]) -> T:
+    """Return the result of `step`, which runs when the scheduler allows; at once without one."""
     return step() if scheduler is None else await scheduler.run(step, Stage.BEGUN)
 
 

@@ -1,18 +1,18 @@
 """TLS for the clients of a listener: certificates by name, versions, ALPN and session tickets.
 
 A listener's contexts are built all together or not at all, so a broken file leaves the running ones
-alone. Those of *sites* (hosts from Kubernetes objects) are built on demand.
+alone. The contexts of sites, which are hosts from Kubernetes objects, are built on demand.
 
 The defaults: TLS 1.3, and 1.2 with forward secrecy and authenticated encryption; no renegotiation,
 no compression, no early data. The machine's policy may allow less, see `tls_policy`.
 
 `ServerTls` has one SSL context for each certificate. A handshake begins in the default context. If
 there is a choice, OpenSSL calls back: `_note` stores what the ClientHello offers, and then the SNI
-callback `_choose` switches contexts. If hosts have their own rules for client certificates (a
+callback `_choose` switches contexts. If hosts have their own policies for client certificates (a
 `ClientCheck` each), the SNI callback is `_choose_for_host`, which applies these too.
 
-A `TlsProof` records a client's handshake, so that `accepts` can recheck it after a reload. `_proof`
-and `PROOF_PROTOCOL` are unrelated: they answer the TLS-ALPN challenges of an ACME authority.
+A `TlsProof` records what a client has proved in its handshake, so that `accepts` can recheck it
+after a reload.
 """
 
 import functools
@@ -73,15 +73,16 @@ costs as much as answering a request.
 
 PROOF_PROTOCOL: Final = "acme-tls/1"
 PROOF_OFFER: Final = bytes([len(PROOF_PROTOCOL)]) + PROOF_PROTOCOL.encode()
-"""The ALPN protocol that authorities offer for a challenge, and its encoding (RFC 8737)."""
+"""The ALPN protocol that an ACME CA offers for a challenge, and its encoding (RFC 8737)."""
 
 log = structlog.get_logger()
 
 
 class TicketContext(ssl.SSLContext):
-    """A context that keeps the callbacks of OpenSSL alive.
+    """A server context for one certificate, which keeps its OpenSSL callbacks alive.
 
     Attributes:
+        kept: the callback objects, of which OpenSSL holds only the addresses.
         authorities: digests of the CA certificates that clients are verified with; empty if clients
             need no certificate.
         chain: the certificates that it presents.
@@ -93,6 +94,7 @@ class TicketContext(ssl.SSLContext):
 
 
 _Candidates = Sequence[Candidate[TicketContext]]
+"""Certificates to choose from, each with its context, names, key type and validity period."""
 
 
 class TlsProof(NamedTuple):
@@ -101,20 +103,27 @@ class TlsProof(NamedTuple):
     version: str
     """The TLS version, as Python names it: `TLSv1.3`."""
     authorities: frozenset[bytes]
-    """Digests of the trusted CA certificates that its certificate was verified with, or of all of
-    them if the session was resumed. Empty if it has presented no certificate."""
+    """The digests of the trusted CA certificates that the client was verified with, or of all
+    trusted ones if the session was resumed. Empty if the client has presented no certificate.
+    """
     chain: bytes = b""
-    """Its certificates, see `client_chains`; releases up to 0.2.0.dev0 do not keep them."""
+    """The client's certificates as concatenated DER, see `client_chains`. Releases up to 0.2.0.dev0
+    do not keep them.
+    """
     server_name: bytes = b""
-    """See `TlsClient.server_name`."""
+    """The SNI name that has selected the client's CAs; empty if all names have the same CAs."""
 
     def identify_client(self, address: bytes) -> bytes:
-        """Do as the function `identify_client`, also for a connection from another process."""
+        """Return `address` as a `TlsClient`, with the client's certificate and SNI name.
+
+        This needs no channel, so it also works for a connection from another process.
+        """
         return TlsClient.of(address, first_certificate(self.chain), self.server_name)
 
 
 @functools.cache
 def _without_certificate(version: str | None) -> TlsProof:
+    """Return the proof that all clients without a certificate share, for one TLS version."""
     return TlsProof(version or "", frozenset())
 
 
@@ -123,53 +132,65 @@ def proof_of(channel: SocketChannel | None) -> TlsProof | None:
     if not isinstance(channel, TlsChannel):
         return None
     tls = channel.tls
-    name, trusted = _host_of(channel)
-    chain = chain_of(tls) if trusted else b""
-    if not chain and not (trusted and certificate_of(tls)):
+    server_name, trusted_cas = _host_of(channel)
+    chain = chain_of(tls) if trusted_cas else b""
+    if not chain and not (trusted_cas and certificate_of(tls)):
         proof = _without_certificate(tls.version())
-        return proof._replace(server_name=name) if name else proof
-    used = trusted.intersection(verified_digests(tls))
-    return TlsProof(tls.version() or "", used or trusted, chain, name)
+        return proof._replace(server_name=server_name) if server_name else proof
+
+    # A resumed session has no verified chain, so any of the trusted CAs may have been used.
+    used_cas = trusted_cas.intersection(verified_digests(tls))
+    return TlsProof(tls.version() or "", used_cas or trusted_cas, chain, server_name)
 
 
 def identify_client(channel: SocketChannel, address: str) -> bytes:
-    """Return the client's address; as a `TlsClient` if a certificate or SNI name is recorded."""
+    """Return the client's `address` as bytes, along with its identity in TLS if it has one.
+
+    If a certificate or an SNI name is recorded, the result is a `TlsClient`, a subclass of bytes
+    that carries them.
+    """
     if type(channel) is not TlsChannel:
         return address.encode()
-    name, trusted = _host_of(channel)
-    certificate = certificate_of(channel.tls) if trusted else b""
-    if not (certificate or name):
+    server_name, trusted_cas = _host_of(channel)
+    certificate = certificate_of(channel.tls) if trusted_cas else b""
+    if not (certificate or server_name):
         return address.encode()
-    return TlsClient.of(address.encode(), certificate, name)
+    return TlsClient.of(address.encode(), certificate, server_name)
 
 
 def late_refusal(tls: ssl.SSLObject) -> tuple[Reason, str] | None:
-    """Return why a client is refused after its handshake; None if it is admitted.
+    """Check a client's certificate after its handshake; return None if it is admitted.
 
-    This stands in for `verification` on a Python that cannot call OpenSSL directly.
+    Otherwise return the reason for refusing it, and a message. This stands in for the module
+    `verification` on a Python that cannot call OpenSSL directly.
     """
     if not (certificate := tls.getpeercert(True)):
         return None
     untrusted = Reason.CLIENT_CERT_UNTRUSTED
     if not has_readable_names(certificate):
         return untrusted, "the names in the peer's certificate cannot be read"
-    if tls.session_reused:
-        ends = str((tls.getpeercert() or {})["notAfter"])
-        if ssl.cert_time_to_seconds(ends) <= time.time():
+    if tls.session_reused:  # OpenSSL verifies nothing at a resumption.
+        not_after = str((tls.getpeercert() or {})["notAfter"])
+        if ssl.cert_time_to_seconds(not_after) <= time.time():
             return Reason.CLIENT_CERT_EXPIRED, "the peer's certificate has expired"
-    of_lists = tls.context.verify_flags & ssl.VERIFY_CRL_CHECK_CHAIN
-    if of_lists == ssl.VERIFY_CRL_CHECK_LEAF and not _has_trusted_issuer(tls, certificate):
+
+    # If only the client's own certificate was checked against the CRLs, an intermediate CA may be
+    # revoked unnoticed. So there must be none.
+    crl_flags = tls.context.verify_flags & ssl.VERIFY_CRL_CHECK_CHAIN
+    if crl_flags == ssl.VERIFY_CRL_CHECK_LEAF and not _has_trusted_issuer(tls, certificate):
         return untrusted, "this Python needs the root in `client_ca` to find revoked CAs"
     return None
 
 
 _with_trusted_issuer: WeakKeyDictionary[ssl.SSLContext, dict[bytes, None]] = WeakKeyDictionary()
+"""For each context, the digests of client certificates that a trusted CA has issued directly."""
 
 
 def _has_trusted_issuer(tls: ssl.SSLObject, certificate: bytes) -> bool:
     """Return whether a full handshake has shown that a trusted CA itself issued `certificate`.
 
-    A resumed session has no chain, and OpenSSL also resumes one that `late_refusal` has refused.
+    The answer is remembered, because a resumed session has no chain to look at. Nor can resumption
+    be taken as approval: OpenSSL also resumes a session that `late_refusal` has refused.
     """
     known = _with_trusted_issuer.setdefault(tls.context, {})
     digest = hashlib.sha256(certificate).digest()
@@ -180,22 +201,33 @@ def _has_trusted_issuer(tls: ssl.SSLObject, certificate: bytes) -> bool:
 
 
 def _host_of(channel: TlsChannel) -> tuple[bytes, frozenset[bytes]]:
-    """Return `TlsChannel.host`, or else no name and the CAs of the listener."""
+    """Return a client's SNI name, and the digests of the CAs that apply to it.
+
+    The name is empty if the listener has the same CAs for all names.
+    """
     return channel.host or (b"", getattr(channel.tls.context, "authorities", frozenset()))
 
 
 class ServerTls:
-    """The TLS settings of one listener, ready to use."""
+    """The TLS settings of one listener, ready to use.
+
+    OpenSSL runs the ClientHello callback and the SNI callback of a handshake one right after the
+    other. So the attributes for "the latest ClientHello" can pass data from the first to the
+    second.
+    """
 
     _is_asked_for_proof = False
     """Whether the latest ClientHello is for an ACME challenge."""
     _offer: ClientOffer | None = None
     """The versions, ciphers, signature schemes and curves of the latest ClientHello."""
     _check: ClientCheck
+    """The listener's policy for client certificates, for hosts without their own."""
     _by_host: ChecksByHost
+    """Finds the client certificate settings of a host; it is false if all hosts have the same."""
     _checks_by_host = False
+    """Whether the callbacks that choose a policy by the SNI name have been installed."""
     _named = 0, b""
-    """The connection of the latest ClientHello, and its server name."""
+    """The `SSL` pointer of the connection with the latest ClientHello, and its SNI name."""
 
     def __init__(
         self,
@@ -211,7 +243,7 @@ class ServerTls:
         compiled: Callbacks | None = None,
         sites: Sites | None = None,
     ) -> None:
-        """Read the files.
+        """Read the certificates and other files, and build the contexts.
 
         Args:
             listener: the listener's name; a session can be resumed at any listener of the same
@@ -219,10 +251,11 @@ class ServerTls:
             protocols: the ALPN protocols, in order of preference; if empty, the client's offer is
                 ignored.
             secrets: the cluster's secrets; the first one encrypts tickets, all of them decrypt.
-            issued: the certificates that the cluster has obtained from an ACME authority.
-            before: what the listener uses now; its contexts are kept where the files are the same.
+            now: returns the time by which the ticket keys rotate.
+            issued: the certificates that the cluster has obtained from an ACME CA.
+            before: what the listener has used so far; its contexts are reused for unchanged files.
             wall_clock: returns the time with which the dates of certificates are compared.
-            compiled: the callbacks that handshakes use in place of those in Python.
+            compiled: the C callbacks that handshakes use in place of those in Python.
             sites: the hosts from Kubernetes and their certificates; None if the listener has none.
 
         Raises:
@@ -235,37 +268,52 @@ class ServerTls:
         self._compiled = compiled
         try:
             self._read_checks(sites)
-            # A session that began without a certificate must not be resumed where one is required.
-            purpose = b"%b %b" % (listener.encode(), self._check.digest)
+            # The ticket keys depend on the policy for client certificates, because a session that
+            # began without a certificate must not be resumed where one is required.
+            key_purpose = b"%b %b" % (listener.encode(), self._check.digest)
             self._keys: TicketKeys | None = (
-                TicketKeys(secrets, purpose=purpose) if settings.resumption else None
+                TicketKeys(secrets, purpose=key_purpose) if settings.resumption else None
             )
-            reusable = self._reusable(before, purpose)
+            reusable = self._reusable(before, key_purpose)
             with ExitStack() as files:
-                own = _issued_pairs(settings, issued, files)
-                self._lacks_default = not own and all(pair.names for pair in settings.pairs)
-                if self._lacks_default:
-                    own = [_self_signed_pair(files)]
-                self._shares_tickets = settings.resumption and _can_share_tickets(
-                    next(iter([*settings.pairs, *own])), compiled
+                managed_pairs = _issued_pairs(settings, issued, files)
+                # A configured certificate with `names` is never the default.
+                self._lacks_default = not managed_pairs and all(
+                    pair.names for pair in settings.pairs
                 )
-                self._for_other_names, candidates = self._read(settings.pairs, own, reusable)
+                if self._lacks_default:
+                    managed_pairs = [_self_signed_pair(files)]
+                self._shares_tickets = settings.resumption and _can_share_tickets(
+                    next(iter([*settings.pairs, *managed_pairs])), compiled
+                )
+                self._for_other_names, candidates = self._read(
+                    settings.pairs, managed_pairs, reusable
+                )
         except (OSError, ValueError) as error:
             raise ConfigError([f"listener {listener}: tls: {error}"]) from error
+
         self._default = self._for_other_names[0].context
+        """The context in which each handshake begins."""
         self._by_name = by_name(candidates)
         self._proofs: dict[str, ssl.SSLContext] = {}
+        """The contexts that answer ACME challenges, by SNI name; they are built on demand."""
         self._asked = _asked(issued) if settings.acme is not None else {}
+        """The host and the digest of each pending ACME TLS-ALPN challenge, by SNI name."""
         self._sites = None if sites is None else SiteContexts(sites, self._of_site)
         if self._asked or self._by_host or len(candidates) > 1 or sites is not None:
             self._choose_in_handshakes(candidates)
 
     def _reusable(
-        self, before: "ServerTls | None", purpose: bytes
+        self, before: "ServerTls | None", key_purpose: bytes
     ) -> Mapping[tuple[bytes, ...], TicketContext]:
         """If the settings match `before`, adopt its ticket keys and return its contexts."""
         settings = self._settings
-        self._params: object = purpose, settings.min_version, settings.resumption, self._protocols
+        self._params: object = (
+            key_purpose,
+            settings.min_version,
+            settings.resumption,
+            self._protocols,
+        )
         self._contexts: dict[tuple[bytes, ...], TicketContext] = {}
         """The contexts other than the default one, by the content of their files."""
         if before is None or before._params != self._params:
@@ -274,10 +322,11 @@ class ServerTls:
         return before._contexts
 
     def use_sites(self, sites: Sites, changed: Iterable[str]) -> None:
-        """Use other sites from now on, which differ only in the `changed` hosts."""
+        """Switch to `sites`, which differ from the current ones only in the `changed` hosts."""
         if self._sites is not None:
             self._sites.use(sites, changed)
             self._by_host = ChecksByHost(self._settings, sites)
+            # Forget the policies for client certificates that nothing uses any more.
             used = (self._settings, *self._settings.hosts, *self._by_host.of_sites.values())
             for params in self._checks.keys() - map(params_of, used):
                 del self._checks[params]
@@ -297,43 +346,49 @@ class ServerTls:
     @property
     def guard(self) -> tuple[object, ...]:
         """The requirements for clients, as a value that a reload compares to detect changes."""
-        hosts = [self._check_of(host).digest for host in self._settings.hosts]
-        return self._settings.min_version, self._check.digest, hosts
+        host_digests = [self._check_of(host).digest for host in self._settings.hosts]
+        return self._settings.min_version, self._check.digest, host_digests
 
     def accepts(
-        self, proof: TlsProof | None, note: Callable[[Verification], None] = lambda found: None
+        self,
+        proof: TlsProof | None,
+        on_verified: Callable[[Verification], None] = lambda found: None,
     ) -> bool:
-        """Return whether `proof` of a client satisfies these settings.
+        """Return whether these settings admit a connected client, whose handshake gave `proof`.
 
-        None stands for a client in plain text, which only earlier settings can have let in.
-        For `note`, see `ClientCheck.accepts`.
+        Args:
+            proof: None for a client in plain text, which only earlier settings can have let in.
+            on_verified: called with the `Verification` of its chain, if that decides the result.
         """
         if proof is None:
             return self._check.accepts(frozenset(), b"")
         if self._settings.min_version == "1.3" and proof.version != "TLSv1.3":
             return False
-        check = self._check_for(proof.server_name)
-        if check is None:
+        policy = self._check_for(proof.server_name)
+        if policy is None:
             return False
-        if proof.server_name and proof.authorities and not check.authorities:
-            return False  # Its certificate would now pass for one of other hosts.
-        return check.accepts(proof.authorities, proof.chain, note)
+        if proof.server_name and proof.authorities and not policy.authorities:
+            # Its host no longer asks for certificates, so its certificate could be mistaken for
+            # one that the CAs of other hosts have verified.
+            return False
+        return policy.accepts(proof.authorities, proof.chain, on_verified)
 
     def _check_for(self, server_name: bytes) -> ClientCheck | None:
-        """Return the client certificate rules for an SNI name; None if their files are broken."""
+        """Return the client certificate policy for an SNI name; None if its files are broken."""
         try:
             return self._check_of(self._by_host.find(server_name))
         except (OSError, ValueError):
             return None
 
     def _check_of(self, settings: ClientCheckSettings) -> ClientCheck:
+        """Return the client certificate policy for `settings`, loading it on first use."""
         params = params_of(settings)
         if params not in self._checks:
             self._checks[params] = client_check_of(settings)
         return self._checks[params]
 
     def _read_checks(self, sites: Sites | None) -> None:
-        """Read what is demanded of clients; the files of sites are read on demand."""
+        """Load the configured policies for client certificates; those of sites load on demand."""
         self._by_host = ChecksByHost(self._settings, sites or NO_SITES)
         self._checks: dict[CheckParams, ClientCheck] = {}
         self._check = self._check_of(self._settings)
@@ -348,37 +403,51 @@ class ServerTls:
 
     def _read(
         self,
-        given: Sequence[CertificateSettings],
-        issued: Sequence[CertificateSettings],
+        configured: Sequence[CertificateSettings],
+        managed: Sequence[CertificateSettings],
         reusable: Mapping[tuple[bytes, ...], TicketContext],
     ) -> tuple[_Candidates, _Candidates]:
-        """Return (the default certificate and others with the same names, all certificates).
+        """Build a context for each certificate; return (the default ones, all of them).
 
-        The second list is by preference: `given` first, then `issued`, latest expiry first.
+        The default certificate is the first one without configured `names`. Others for the same
+        names, such as an RSA twin of an ECDSA certificate, are defaults too. The second list is in
+        order of preference: `configured` first, then `managed`, latest expiry first.
+
+        Args:
+            configured: the certificates in the configuration.
+            managed: those from ACME, and self-signed ones.
+            reusable: the contexts from before a reload, by the digests of their files.
         """
-        pairs = [*given, *issued]
-        first = next(number for number, pair in enumerate(pairs) if not pair.names)
-        # Handshakes begin in the first one, which is never reused: its callbacks lead to `self`.
+        pairs = [*configured, *managed]
+        default_index = next(index for index, pair in enumerate(pairs) if not pair.names)
+        # Handshakes begin in the default context. It is never reused, because its callbacks lead to
+        # `self`.
         contexts = [
-            self._context(pair) if number == first else self._reused(pair, reusable)
-            for number, pair in enumerate(pairs)
+            self._context(pair) if index == default_index else self._reused(pair, reusable)
+            for index, pair in enumerate(pairs)
         ]
-        found = list(map(_candidate, contexts, pairs))
-        default = [
-            each
-            for pair, each in zip(pairs, found, strict=True)
-            if not pair.names and each.names == found[first].names
+        candidates = list(map(_candidate, contexts, pairs))
+
+        defaults = [
+            candidate
+            for pair, candidate in zip(pairs, candidates, strict=True)
+            if not pair.names and candidate.names == candidates[default_index].names
         ]
-        ours = sorted(found[len(given) :], key=lambda each: -each.ends)
-        return default, [*found[: len(given)], *ours]
+        managed_by_expiry = sorted(
+            candidates[len(configured) :], key=lambda candidate: -candidate.ends
+        )
+        return defaults, [*candidates[: len(configured)], *managed_by_expiry]
 
     def _reused(
         self, pair: CertificateSettings, reusable: Mapping[tuple[bytes, ...], TicketContext]
     ) -> TicketContext:
-        """Return a context for `pair`; making thousands again would take seconds."""
+        """Return a context for `pair`, from `reusable` if its files are unchanged.
+
+        Building thousands of contexts again at each reload would take seconds.
+        """
         files = dict.fromkeys((pair.cert, pair.key))
-        content = tuple(hashlib.sha256(path.read_bytes()).digest() for path in files)
-        context = self._contexts[content] = reusable.get(content) or self._context(pair)
+        file_digests = tuple(hashlib.sha256(path.read_bytes()).digest() for path in files)
+        context = self._contexts[file_digests] = reusable.get(file_digests) or self._context(pair)
         return context
 
     def _choose_in_handshakes(self, candidates: _Candidates) -> None:
@@ -402,36 +471,51 @@ class ServerTls:
             self._watch_hellos()
 
     def _watch_hellos(self) -> None:
-        self._cipher_ids = frozenset(each["id"] & 0xFFFF for each in self._default.get_ciphers())
+        """Have OpenSSL call `_note` with each ClientHello, if it can be called directly."""
+        # The low 16 bits of OpenSSL's id are the cipher suite's number on the wire.
+        self._cipher_ids = frozenset(
+            cipher["id"] & 0xFFFF for cipher in self._default.get_ciphers()
+        )
         if (openssl := openssl_of_python()) is not None:
             self._default.kept += (openssl.watch_offers(self._default, self._note),)
 
     def _note(self, hello: Hello) -> None:
+        """Store the parts of a ClientHello that the SNI callback needs next."""
         self._is_asked_for_proof = bool(self._asked) and PROOF_OFFER in hello.protocols
         self._offer = hello.offer._replace(allowed=self._cipher_ids)
         if self._checks_by_host:
             self._named = hello.connection, hello.server_name.lower().rstrip(b".")
-            if (check := self._check_for(self._named[1])) is not None:
-                check.limit_resumption(hello.connection)
+            # This cannot wait for the SNI callback, which runs after the ticket is handled.
+            if (policy := self._check_for(self._named[1])) is not None:
+                policy.limit_resumption(hello.connection)
 
     def _choose_for_host(
         self, channel: TlsChannel, name: str | None, context: ssl.SSLContext
     ) -> int | None:
-        """Call `_choose`, and apply the host's `ClientCheck`; return an alert to refuse."""
-        (connection, server_name), self._named = self._named, (0, b"")
+        """Choose the certificate, and apply the client certificate policy of the SNI name.
+
+        This is the SNI callback if hosts have their own policies. Return None to continue the
+        handshake, or an alert to refuse it.
+        """
+        connection, server_name = self._named
+        self._named = 0, b""
         if connection != OpenSsl.connection_of(channel.tls):
-            return None  # A second ClientHello, which only the default context notes.
+            # This is a second ClientHello, after a HelloRetryRequest. `_note` has not seen it,
+            # since the connection has already left the default context.
+            return None
         if channel.host is not None:
-            # With another name than the first one, it could resume a session of that other host.
-            is_same = server_name == channel.host[0]
-            return None if is_same else ssl.ALERT_DESCRIPTION_ILLEGAL_PARAMETER
-        if (check := self._check_for(server_name)) is None:
+            # This is a second ClientHello in the default context. With a different name, it could
+            # resume a session of that other host.
+            has_same_name = server_name == channel.host[0]
+            return None if has_same_name else ssl.ALERT_DESCRIPTION_ILLEGAL_PARAMETER
+
+        if (policy := self._check_for(server_name)) is None:
             return ssl.ALERT_DESCRIPTION_INTERNAL_ERROR
         self._choose(channel, name, context)
-        channel.host = server_name, check.authorities
+        channel.host = server_name, policy.authorities
         if not self.is_acme_challenge(channel):
-            check.impose(connection)
-            if check.authorities:
+            policy.impose(connection)
+            if policy.authorities:
                 verify_in_handshakes(channel.tls.context)
         return None
 
@@ -444,33 +528,48 @@ class ServerTls:
         if channel.tls.context is not self._default:
             return  # This is the client's second ClientHello, and its certificate stays.
         if self._is_asked_for_proof:
-            proof = self._proof((name or "").lower())
-            if proof is not None:
-                channel.tls.context = proof
+            challenge_context = self._proof((name or "").lower())
+            if challenge_context is not None:
+                channel.tls.context = challenge_context
             return
+
         candidates = self._by_name.find(name) if name else self._for_nameless(channel)
         candidates = self._with_sites((name or "").lower().removesuffix("."), candidates)
         chosen = choose(candidates or self._for_other_names, self._offer, self._wall_clock())
         if chosen.context is not context:
             channel.tls.context = chosen.context
 
-    def _with_sites(self, name: str, own: _Candidates | None) -> _Candidates | None:
-        """Return the certificates for `name`: exact names first, configured ones before sites'."""
+    def _with_sites(self, name: str, listener_matches: _Candidates | None) -> _Candidates | None:
+        """Return the best certificates for the SNI name `name`, also considering those of sites.
+
+        `listener_matches` are the listener's own certificates that match the name, if any. An exact
+        name is preferred to a wildcard; for equal names, the listener's certificates are preferred
+        to a site's.
+        """
         if self._sites is None:
-            return own
+            return listener_matches
         for host in (name, f"*.{name.partition('.')[2]}") if name else ():
-            if own and host in own[0].names:
-                return own
-            if (found := self._sites.find(host, name)) is not None:
-                return [found]
-        for host in () if own else (*deep_wildcards(name), "**"):
-            if (found := self._sites.find(host, name)) is not None:
-                return [found]
-        if not own and self._lacks_default and (found := self._sites.default) is not None:
-            return [found]
-        return own
+            if listener_matches and host in listener_matches[0].names:
+                return listener_matches
+            if (candidate := self._sites.find(host, name)) is not None:
+                return [candidate]
+
+        # Next try the broader hosts of sites: `**` stands for any number of labels.
+        for host in () if listener_matches else (*deep_wildcards(name), "**"):
+            if (candidate := self._sites.find(host, name)) is not None:
+                return [candidate]
+
+        # The sites' default certificate takes the place of the listener's self-signed one.
+        if (
+            not listener_matches
+            and self._lacks_default
+            and (candidate := self._sites.default) is not None
+        ):
+            return [candidate]
+        return listener_matches
 
     def _of_site(self, path: Path) -> Candidate[TicketContext]:
+        """Load a site's certificate and key from the file at `path`, and build its context."""
         from meshlb.config.certificates.loading import read_site_certificate
 
         context = _empty_context()
@@ -479,16 +578,18 @@ class ServerTls:
         return _candidate(self._completed(context), pair)
 
     def _for_nameless(self, channel: TlsChannel) -> _Candidates | None:
-        """Return the certificates for a client that connects by IP address, and so sends no name.
+        """Return the certificates for a client that connects by IP address, and so sends no SNI.
 
-        Behind NAT, the address of the socket is not the one in the certificate.
+        The socket's local address is tried first. Behind NAT that is not the address in the
+        certificate, so the IP addresses in the ACME settings are tried next.
         """
         acme = self._settings.acme
-        ips = [] if acme is None else [host for host in acme.hosts if as_ip(host) is not None]
-        return next(filter(None, map(self._by_name.find, [address_of(channel).host, *ips])), None)
+        acme_ips = [] if acme is None else [host for host in acme.hosts if as_ip(host) is not None]
+        addresses = [address_of(channel).host, *acme_ips]
+        return next(filter(None, map(self._by_name.find, addresses)), None)
 
     def _proof(self, name: str) -> ssl.SSLContext | None:
-        """Return the context that answers an authority's challenge for `name`, or None."""
+        """Return the context that answers the pending ACME challenge for `name`, or None."""
         if name not in self._proofs and name in self._asked:
             from meshlb.net.tls.made_certificates import as_file, proof
 
@@ -499,6 +600,7 @@ class ServerTls:
         return self._proofs.get(name)
 
     def _context(self, pair: CertificateSettings) -> TicketContext:
+        """Return a new context with the certificate `pair` and the listener's settings."""
         return self._completed(_bare_context(pair))
 
     def _completed(self, context: TicketContext) -> TicketContext:
@@ -509,15 +611,20 @@ class ServerTls:
         context.minimum_version = params.versions[0]
         if self._protocols:
             _speak(context, self._protocols, self._compiled)
+
         self._check.load(context)
         context.authorities = self._check.authorities
         if (openssl := openssl_of_python()) is not None:
+            # Sessions are resumed only by tickets, which `resumption` can switch off.
             openssl.store_no_sessions(context)
             if context.authorities:
                 verify_in_handshakes(context)
             else:
-                openssl.send_chain_as_loaded(context)  # It has no CAs.
+                openssl.send_chain_as_loaded(context)  # It has no CAs to complete the chain from.
+
         context.num_tickets = TICKETS
+        # Issue no tickets if resumption is off. Nor with client certificates if OpenSSL cannot be
+        # called directly: a resumed session could then outlive its chain.
         if self._keys is None or (context.authorities and openssl is None):
             context.num_tickets = 0
             context.options |= ssl.OP_NO_TICKET
@@ -527,27 +634,28 @@ class ServerTls:
 
 
 def _candidate(context: TicketContext, pair: CertificateSettings) -> Candidate[TicketContext]:
+    """Return `context` with the properties of its certificate by which it is chosen."""
     from meshlb.config.certificates import loading
     from meshlb.net.tls.made_certificates import is_made_here
 
-    own = context.chain[0]
-    served = loading.served_names(own)
+    leaf = context.chain[0]
+    served_names = loading.served_names(leaf)
     return Candidate(
         context,
-        names=frozenset(map(str.lower, pair.names or served or loading.common_names(own))),
-        key_type=loading.key_type_of(own),
-        begins=own.not_valid_before_utc.timestamp(),
+        names=frozenset(map(str.lower, pair.names or served_names or loading.common_names(leaf))),
+        key_type=loading.key_type_of(leaf),
+        begins=leaf.not_valid_before_utc.timestamp(),
         ends=loading.usable_until(context.chain).timestamp(),
-        is_last_resort=not served or not loading.is_for_servers(own) or is_made_here(own),
+        is_last_resort=not served_names or not loading.is_for_servers(leaf) or is_made_here(leaf),
     )
 
 
 def _issued_pairs(
     settings: TlsSettings, issued: IssuedCertificates, files: ExitStack
 ) -> list[CertificateSettings]:
-    """Return the cluster's issued certificates, and self-signed ones for the hosts that lack one.
+    """Return the cluster's ACME certificates, and a self-signed one for the hosts that lack one.
 
-    The result can be used as long as `files` are open.
+    They are files in memory, which can be used until `files` is closed.
     """
     acme = settings.acme
     if acme is None:
@@ -556,14 +664,17 @@ def _issued_pairs(
     from meshlb.net.tls.made_certificates import as_file, self_signed
 
     paths = [files.enter_context(as_file(pair)) for pair in issued.pairs.get(acme.ident, ())]
-    served = {name for path in paths for name in served_names(read_certificates(path)[0])}
-    if lacking := [host for host in acme.hosts if host not in served]:
-        paths.append(files.enter_context(as_file(self_signed(lacking))))
+    covered_names = {name for path in paths for name in served_names(read_certificates(path)[0])}
+    if uncovered_hosts := [host for host in acme.hosts if host not in covered_names]:
+        paths.append(files.enter_context(as_file(self_signed(uncovered_hosts))))
     return [CertificateSettings.model_construct(cert=path, key=path) for path in paths]
 
 
 def _self_signed_pair(files: ExitStack) -> CertificateSettings:
-    """Return the certificate of a listener that has no default one, while `files` are open."""
+    """Return the self-signed default for a listener that has no default certificate.
+
+    It is a file in memory, which can be used until `files` is closed.
+    """
     from meshlb.net.tls.made_certificates import as_file, placeholder
 
     path = files.enter_context(as_file(placeholder()))
@@ -573,18 +684,21 @@ def _self_signed_pair(files: ExitStack) -> CertificateSettings:
 def _asked(issued: IssuedCertificates) -> dict[str, tuple[str, bytes]]:
     """Map the SNI name of each TLS-ALPN challenge to (host, digest); see RFC 8737 and RFC 8738.
 
-    Authorities connect to port 443, even for names of other listeners.
+    The challenges of all listeners are included, because a CA connects to port 443 even for the
+    names of other listeners.
     """
-    asked = {}
+    challenges = {}
     for host, answers in issued.answers.items():
         digests = [answer.digest for answer in answers if answer.digest]
         if digests:
             ip = as_ip(host)
-            asked[host if ip is None else ip.reverse_pointer] = host, digests[-1]
-    return asked
+            # For an IP address, the CA sends its reverse DNS name by SNI.
+            challenges[host if ip is None else ip.reverse_pointer] = host, digests[-1]
+    return challenges
 
 
 def _bare_context(pair: CertificateSettings) -> TicketContext:
+    """Return a context with the certificate `pair`, but without the listener's settings."""
     from meshlb.config.certificates.loading import load_certificate
 
     context = _empty_context()
@@ -593,10 +707,12 @@ def _bare_context(pair: CertificateSettings) -> TicketContext:
 
 
 def _empty_context() -> TicketContext:
+    """Return a context with the options that all listeners share, and no certificate yet."""
     from meshlb.config.certificates.tls_policy import restricted
 
     context = restricted(TicketContext(ssl.PROTOCOL_TLS_SERVER))
-    # All ciphers are good, and the client knows which one is fast on its processor.
+    # All allowed ciphers are secure, so let the client choose: it knows which one is fast on its
+    # processor.
     context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
     context.options |= ssl.OP_NO_RENEGOTIATION
     # Many clients send a FIN without close_notify, and requests state their own length. Without
@@ -605,32 +721,39 @@ def _empty_context() -> TicketContext:
     return context
 
 
-def _speak(context: TicketContext, protocols: Sequence[str], compiled: Callbacks | None) -> None:
+def _speak(context: TicketContext, protocols: Sequence[str], c_callbacks: Callbacks | None) -> None:
+    """Make `context` negotiate `protocols`; if possible, refuse clients that offer only others."""
     context.set_alpn_protocols(protocols)
     openssl = openssl_of_python()
     if openssl is not None:
         context.kept += (
-            openssl.require_alpn(context, tuple(map(str.encode, protocols)), compiled),
+            openssl.require_alpn(context, tuple(map(str.encode, protocols)), c_callbacks),
         )
 
 
 def _share_tickets(
-    context: TicketContext, keys: TicketKeys, now: Callable[[], float], compiled: Callbacks | None
+    context: TicketContext,
+    keys: TicketKeys,
+    now: Callable[[], float],
+    c_callbacks: Callbacks | None,
 ) -> None:
     openssl = openssl_of_python()
     assert openssl is not None
-    context.kept += (openssl.share_tickets(context, keys, now, compiled),)
+    context.kept += (openssl.share_tickets(context, keys, now, c_callbacks),)
 
 
 @functools.cache
-def _can_share_tickets(pair: CertificateSettings, compiled: Callbacks | None) -> bool:
-    """Return whether sessions can be resumed in another context, as tried out in memory."""
+def _can_share_tickets(pair: CertificateSettings, c_callbacks: Callbacks | None) -> bool:
+    """Return whether a session can be resumed in another context with the same ticket keys.
+
+    This is a self-test with handshakes in memory, for which any certificate `pair` will do.
+    """
     if openssl_of_python() is None:
         return False
     contexts = []
     for _ in range(2):
         contexts.append(context := _bare_context(pair))
-        _share_tickets(context, TicketKeys((b"trial",), purpose=b"trial"), lambda: 0.0, compiled)
+        _share_tickets(context, TicketKeys((b"trial",), purpose=b"trial"), lambda: 0.0, c_callbacks)
     works = resumes_at(*contexts)
     if not works:
         log.warning(

@@ -1,12 +1,13 @@
 """Verifies the certificates of a peer with OpenSSL, and says how long the result holds.
 
-Handshakes and later checks of connected peers share this code (RFC 5280 6.1 and 6.3). A *list* is a
-certificate revocation list (CRL). Arguments of type `int` are pointers of OpenSSL, and a `check` is
-an `X509_STORE_CTX`. Times are seconds of the wall clock, which OpenSSL reads too.
+Handshakes and later rechecks of connected peers share this code (RFC 5280 6.1 and 6.3).
+Certificates, CRLs and other arguments of type `int` are OpenSSL's pointers; a `store_ctx` is an
+`X509_STORE_CTX`, the state of one verification. Times are seconds of the wall clock, which OpenSSL
+reads too.
 
-OpenSSL alone would admit some revoked peers. It looks at one list for each certificate, even if
-that is only a delta list. And without a root it stops at the first trusted CA, even if another
-trusted one has revoked it. So every list is searched here for every CA above the peer.
+OpenSSL alone would admit some revoked peers. It looks at one CRL for each certificate, even if that
+is only a delta CRL. And without a root it stops at the first trusted CA, even if another trusted
+one has revoked it. So this module searches every CRL of every CA above the peer.
 """
 
 import calendar
@@ -23,41 +24,43 @@ from typing import Final, NamedTuple
 from meshlb.core.protocols.tls.client_identity import has_readable_names
 from meshlb.net.tls.openssl import OpenSsl, refusing
 
-# Numbers of <openssl/x509_vfy.h>.
+# Error codes (`X509_V_ERR_*`) and flags (`X509_V_FLAG_*`) from <openssl/x509_vfy.h>.
 _UNSPECIFIED, _NO_LIST, _LIST_EXPIRED, _REVOKED = 1, 3, 12, 23
 _UNREADABLE_NAME: Final = 53
 _ABOUT_LISTS: Final = frozenset((_NO_LIST, 5, 8, 11, _LIST_EXPIRED, 15, 16, 33, 35, 36, 44, 54))
-"""The errors for a list that is missing, out of date, or cannot be verified."""
-_NOT_YET_VALID: Final = frozenset((9, 11))
+"""The errors for a CRL that is missing, out of date, or cannot be verified."""
+_NOT_YET_VALID: Final = frozenset((9, 11))  # CERT_NOT_YET_VALID and CRL_NOT_YET_VALID
 _CHECK_ALL_LISTS: Final = int(ssl.VERIFY_CRL_CHECK_CHAIN)
 _CHECK_LISTS: Final = int(ssl.VERIFY_CRL_CHECK_LEAF)
-_IGNORE_DATES: Final = 0x200000
+_IGNORE_DATES: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
 
 _DELTA_EXTENSION, _REASON_EXTENSION, _SCOPE_EXTENSION = 140, 141, 770
 """`NID_delta_crl`, `NID_crl_reason` and `NID_issuing_distribution_point`."""
 _ON_HOLD: Final = b"\x0a\x01\x06"
 """The reason `certificateHold` in DER."""
 _LISTED, _REMOVED = 1, 2
-"""The results of X509_CRL_get0_by_cert(3)."""
+"""The results of X509_CRL_get0_by_cert(3): revoked, or listed with the reason `removeFromCRL`."""
 
 _ErrorCallback = ctypes.CFUNCTYPE(c_int, c_int, c_void_p)
 _CalendarTime = c_int * 16
-"""Room for a `struct tm`."""
+"""A buffer that is large enough for a `struct tm`."""
 
 
 class Verification(NamedTuple):
-    """The result for one chain."""
+    """The result of verifying one certificate chain."""
 
     error: int
     """OpenSSL's number for the reason of a refusal; 0 if the chain is trusted."""
     until: float = 0.0
-    """The first time at which a certificate or a revocation list may change the result."""
+    """The Unix time at which the first certificate or CRL expires, which may change the result; 0
+    for a refusal.
+    """
     reason: str = ""
     """The `error` in words."""
 
 
 class Verifier:
-    """The functions of OpenSSL that verify chains."""
+    """Verifies certificate chains, through ctypes bindings for OpenSSL."""
 
     def __init__(self, openssl: OpenSsl) -> None:
         function = openssl.function
@@ -110,12 +113,12 @@ class Verifier:
         self._clear_errors = function("ERR_clear_error", None)
 
     def items(self, stack: int) -> list[int]:
-        """Return the content of a stack, which may be null."""
-        return [self._item(stack, number) for number in range(self._length(stack))]
+        """Return the pointers in an OpenSSL stack (its list type), which may be null."""
+        return [self._item(stack, index) for index in range(self._length(stack))]
 
-    def path_of(self, check: int) -> list[int]:
+    def path_of(self, store_ctx: int) -> list[int]:
         """Return the certificates from the peer's own to a trusted one, after `verify`."""
-        return self.items(self._chain_of(check))
+        return self.items(self._chain_of(store_ctx))
 
     def der_of(self, certificate: int) -> bytes:
         """Return a certificate in DER."""
@@ -126,151 +129,199 @@ class Verifier:
     def verify_again(
         self, chain: bytes, context: ssl.SSLContext, *, ignores_dates: bool
     ) -> Verification:
-        """Verify the chain of a connected peer with the CAs and lists of `context`."""
-        with ExitStack() as allocated:
-            allocated.callback(self._clear_errors)
-            sent, check = self._new_stack(), self._new_check()
-            allocated.callback(self._free_stack, sent)
-            allocated.callback(self._free_check, check)
+        """Verify the chain of a connected peer with the CAs and CRLs of `context`.
+
+        `chain` is the peer's certificate and then its intermediates, as concatenated DER.
+        """
+        with ExitStack() as cleanup:
+            cleanup.callback(self._clear_errors)
+            presented = self._new_stack()
+            store_ctx = self._new_check()
+            cleanup.callback(self._free_stack, presented)
+            cleanup.callback(self._free_check, store_ctx)
+
+            # Decode the certificates one by one. The decoder advances `cursor` past each of them.
             encoded = ctypes.create_string_buffer(chain, len(chain))
-            at, end = c_void_p(ctypes.addressof(encoded)), ctypes.addressof(encoded) + len(chain)
-            while (left_bytes := end - (at.value or end)) > 0:
-                if not (certificate := self._decode(None, byref(at), left_bytes)):
+            cursor = c_void_p(ctypes.addressof(encoded))
+            end = ctypes.addressof(encoded) + len(chain)
+            while (remaining_bytes := end - (cursor.value or end)) > 0:
+                if not (certificate := self._decode(None, byref(cursor), remaining_bytes)):
                     return Verification(_UNSPECIFIED)
-                allocated.callback(self._free_certificate, certificate)
-                self._push(sent, certificate)
+                cleanup.callback(self._free_certificate, certificate)
+                self._push(presented, certificate)
+
+            # Set the verification up as a handshake with `context` would.
             store = self._store_of(OpenSsl.context_of(context))
-            if not (chain and check and self._begin_check(check, store, self._item(sent, 0), sent)):
+            if not (
+                chain
+                and store_ctx
+                and self._begin_check(store_ctx, store, self._item(presented, 0), presented)
+            ):
                 return Verification(_UNSPECIFIED)
-            self._set_purpose(check, b"ssl_client")
-            self._set_flags(check, int(context.verify_flags) | _IGNORE_DATES * ignores_dates)
+            self._set_purpose(store_ctx, b"ssl_client")
+            date_flag = _IGNORE_DATES if ignores_dates else 0
+            self._set_flags(store_ctx, int(context.verify_flags) | date_flag)
             depth = self._depth_of(OpenSsl.context_of(context))
             if depth >= 0:  # A context without a limit reports -1.
-                self._set_depth(check, depth)
-            return self.verify(check, is_connected=True)
+                self._set_depth(store_ctx, depth)
+            return self.verify(store_ctx, is_connected=True)
 
-    def verify(self, check: int, *, is_connected: bool = False) -> Verification:
-        """Run a `check` that is set up, and leave the reason of a refusal in it."""
-        found = self._judge(check, is_connected)
-        self._set_error(check, found.error)
+    def verify(self, store_ctx: int, *, is_connected: bool = False) -> Verification:
+        """Run the verification that is set up in `store_ctx`, and store its error code there.
+
+        Args:
+            is_connected: whether this rechecks a peer after its handshake. A certificate or CRL
+                that is not yet valid is then tolerated.
+        """
+        verification = self._judge(store_ctx, is_connected)
+        self._set_error(store_ctx, verification.error)
         self._clear_errors()
-        return (
-            found._replace(reason=self._error_text(found.error).decode()) if found.error else found
-        )
+        if verification.error:
+            return verification._replace(reason=self._error_text(verification.error).decode())
+        return verification
 
-    def _judge(self, check: int, is_connected: bool) -> Verification:
+    def _judge(self, store_ctx: int, is_connected: bool) -> Verification:
+        """Run OpenSSL's verification, and then the checks of names and CRLs that it lacks."""
         now = time.time()
-        flags = self._flags_of(self._parameters_of(check))
+        flags = self._flags_of(self._parameters_of(store_ctx))
         if flags & _CHECK_LISTS:
-            self._set_flags(check, _CHECK_ALL_LISTS)
-            self._on_errors(check, self._on_error)
+            # Have the CAs in the chain checked against the CRLs too.
+            self._set_flags(store_ctx, _CHECK_ALL_LISTS)
+            self._on_errors(store_ctx, self._on_error)
         if is_connected:
-            self._on_errors(check, self._on_later_error)
-        if self._verify(check) != 1:
-            return Verification(self._error_of(check) or _UNSPECIFIED)
-        chain = self.path_of(check)
+            self._on_errors(store_ctx, self._on_later_error)
+        if self._verify(store_ctx) != 1:
+            return Verification(self._error_of(store_ctx) or _UNSPECIFIED)
+
+        chain = self.path_of(store_ctx)
         if not has_readable_names(self.der_of(chain[0])):
             return Verification(_UNREADABLE_NAME)
-        ends = [self._seconds(self._not_after(each)) for each in chain]
+
+        expiries = [self._seconds(self._not_after(cert)) for cert in chain]
         if flags & _CHECK_LISTS:
-            path = self._with_trusted_issuers(check, chain)
+            path = self._with_trusted_issuers(store_ctx, chain)
             for depth, (certificate, issuer) in enumerate(pairwise(path)):
-                lists = self._lists_for(check, certificate)
-                if self._is_revoked(certificate, issuer, lists):
+                crls = self._lists_for(store_ctx, certificate)
+                if self._is_revoked(certificate, issuer, crls):
                     return Verification(_REVOKED)
-                complete = [each for each in lists if not self._is_delta(each)]
-                changes = [*self._changes(complete, now)]
-                if complete != lists and not changes and depth < len(chain) - 1:
-                    return Verification(_LIST_EXPIRED if complete else _NO_LIST)
-                ends += changes
-        return Verification(0, min(ends))
+                complete_crls = [crl for crl in crls if not self._is_delta(crl)]
+                crl_expiries = [*self._changes(complete_crls, now)]
+                # OpenSSL is content with a delta CRL, which is not enough without a current
+                # complete one. Only the trust anchor and the CAs above it need no CRL.
+                has_delta_crl = complete_crls != crls
+                if has_delta_crl and not crl_expiries and depth < len(chain) - 1:
+                    return Verification(_LIST_EXPIRED if complete_crls else _NO_LIST)
+                expiries += crl_expiries
+        return Verification(0, min(expiries))
 
-    def _goes_on(self, is_good: int, check: int) -> int:
-        """Ignore CRL errors for the trust anchor, which is not part of the path (RFC 5280 6.1)."""
-        if is_good:
+    def _goes_on(self, preverify_ok: int, store_ctx: int) -> int:
+        """Ignore CRL errors for the trust anchor, which is not part of the path (RFC 5280 6.1).
+
+        This is OpenSSL's verify callback: a true result lets the verification continue.
+        """
+        if preverify_ok:
             return 1
-        is_last = 0 < self._error_depth(check) == self._length(self._chain_of(check)) - 1
-        return bool(is_last and self._error_of(check) in _ABOUT_LISTS)
+        is_trust_anchor = (
+            0 < self._error_depth(store_ctx) == self._length(self._chain_of(store_ctx)) - 1
+        )
+        return bool(is_trust_anchor and self._error_of(store_ctx) in _ABOUT_LISTS)
 
-    def _stays(self, is_good: int, check: int) -> int:
-        """Like `_goes_on`, but allow "not yet valid": a late clock must not disconnect peers."""
-        return self._goes_on(is_good, check) or self._error_of(check) in _NOT_YET_VALID
+    def _stays(self, preverify_ok: int, store_ctx: int) -> int:
+        """Ignore the same errors as `_goes_on`, and also "not yet valid".
 
-    def _with_trusted_issuers(self, check: int, chain: list[int]) -> list[int]:
-        """Return `chain`, continued with the CAs that the store has above its last one.
+        This is the callback for rechecks: a clock that is behind must not disconnect peers.
+        """
+        return self._goes_on(preverify_ok, store_ctx) or self._error_of(store_ctx) in _NOT_YET_VALID
 
-        The last item is only there as an issuer: a root once more, or 0 if it is not known.
+    def _with_trusted_issuers(self, store_ctx: int, chain: list[int]) -> list[int]:
+        """Return `chain`, continued with the trusted CAs above its last certificate.
+
+        One more item follows, so that each certificate has its issuer next to it: a self-signed
+        root once more, or 0 if the last issuer is not known.
         """
         path = list(chain)
         issuer = c_void_p()
-        while self._find_issuer(byref(issuer), check, path[-1]) == 1:
-            self._free_certificate(issuer)  # The store keeps it.
+        while self._find_issuer(byref(issuer), store_ctx, path[-1]) == 1:
+            self._free_certificate(issuer)  # The store still holds a reference.
             if not issuer.value or issuer.value in path:
                 return [*path, issuer.value or 0]
             path.append(issuer.value)
         return [*path, 0]
 
-    def _is_revoked(self, certificate: int, issuer: int, lists: list[int]) -> bool:
-        """Return whether a list names a certificate, except for a hold that has been lifted."""
+    def _is_revoked(self, certificate: int, issuer: int, crls: list[int]) -> bool:
+        """Return whether one of the issuer's CRLs lists `certificate`, unless as a lifted hold."""
         entry = c_void_p()
-        for each in lists:
-            is_listed = self._find_entry(each, byref(entry), certificate) == _LISTED
-            if is_listed and self._is_signed(each, issuer):
-                at = self._find_in_entry(entry, _REASON_EXTENSION, -1)
-                if self._content(self._entry_extension(entry, at)) != _ON_HOLD or not any(
-                    self._lifts_hold(other, each, certificate) and self._is_signed(other, issuer)
-                    for other in lists
+        for crl in crls:
+            is_listed = self._find_entry(crl, byref(entry), certificate) == _LISTED
+            if is_listed and self._is_signed(crl, issuer):
+                reason_index = self._find_in_entry(entry, _REASON_EXTENSION, -1)
+                # Any revocation is final, except for `certificateHold`, which a later CRL may lift.
+                is_final = self._content(self._entry_extension(entry, reason_index)) != _ON_HOLD
+                if is_final or not any(
+                    self._lifts_hold(other, crl, certificate) and self._is_signed(other, issuer)
+                    for other in crls
                 ):
                     return True
         return False
 
-    def _lifts_hold(self, later: int, holding: int, certificate: int) -> bool:
-        """Return whether a list ends the hold that is in another one (RFC 5280 6.3.3 i to k)."""
-        held_at, lifted_at = (self._seconds(self._last_update(each)) for each in (holding, later))
-        if not held_at < lifted_at <= time.time() or self._scope(later) != self._scope(holding):
-            return False
-        found = self._find_entry(later, None, certificate)
-        return bool(found == _REMOVED if self._is_delta(later) else found != _LISTED)
+    def _lifts_hold(self, later_crl: int, holding_crl: int, certificate: int) -> bool:
+        """Return whether `later_crl` lifts the hold that `holding_crl` has put on `certificate`.
 
-    def _scope(self, revocations: int) -> bytes:
-        at = self._find_extension(revocations, _SCOPE_EXTENSION, -1)
-        return self._content(self._extension(revocations, at))
+        See RFC 5280 6.3.3, steps i to k.
+        """
+        held_at, lifted_at = (
+            self._seconds(self._last_update(crl)) for crl in (holding_crl, later_crl)
+        )
+        if not held_at < lifted_at <= time.time() or self._scope(later_crl) != self._scope(
+            holding_crl
+        ):
+            return False
+        status = self._find_entry(later_crl, None, certificate)
+        # A delta CRL lifts a hold explicitly; a complete one does so by not listing it as revoked.
+        return bool(status == _REMOVED if self._is_delta(later_crl) else status != _LISTED)
+
+    def _scope(self, crl: int) -> bytes:
+        """Return a CRL's issuing distribution point, which says which certificates it covers."""
+        index = self._find_extension(crl, _SCOPE_EXTENSION, -1)
+        return self._content(self._extension(crl, index))
 
     def _content(self, extension: int | None) -> bytes:
+        """Return the DER value of an X.509 extension; empty if `extension` is null."""
         if not extension:
             return b""
         value = self._value_of(extension)
         return ctypes.string_at(self._start_of(value), self._size_of(value))
 
-    def _is_signed(self, revocations: int, issuer: int) -> bool:
-        """Return whether a list is from `issuer`; if that is not known, the list is believed."""
-        return not issuer or self._verify_list(revocations, self._key_of(issuer)) == 1
+    def _is_signed(self, crl: int, issuer: int) -> bool:
+        """Return whether `issuer` has signed a CRL; True if the issuer is not known (0)."""
+        return not issuer or self._verify_list(crl, self._key_of(issuer)) == 1
 
-    def _is_delta(self, revocations: int) -> bool:
-        return bool(self._find_extension(revocations, _DELTA_EXTENSION, -1) >= 0)
+    def _is_delta(self, crl: int) -> bool:
+        return bool(self._find_extension(crl, _DELTA_EXTENSION, -1) >= 0)
 
-    def _lists_for(self, check: int, certificate: int) -> list[int]:
-        """Return the lists that have the name of a certificate's issuer; the store keeps them."""
-        stack = self._find_lists(check, self._issuer_name(certificate))
-        lists = self.items(stack)
-        for each in lists:
-            self._free_list(each)
+    def _lists_for(self, store_ctx: int, certificate: int) -> list[int]:
+        """Return the store's CRLs that have the name of the issuer of `certificate`."""
+        stack = self._find_lists(store_ctx, self._issuer_name(certificate))
+        crls = self.items(stack)
+        # Drop our references. The pointers stay valid, because the store holds its own.
+        for crl in crls:
+            self._free_list(crl)
         self._free_stack(stack)
-        return lists
+        return crls
 
-    def _changes(self, lists: Iterable[int], now: float) -> Iterator[float]:
-        """Yield when the lists expire, except for those that were too old to be used."""
-        for each in lists:
-            ends = self._seconds(self._next_update(each))
-            if ends > now - 2:  # OpenSSL counts whole seconds, on a coarser clock.
-                yield ends
+    def _changes(self, crls: Iterable[int], now: float) -> Iterator[float]:
+        """Yield the expiry of each CRL, except for those that had already expired at `now`."""
+        for crl in crls:
+            next_update = self._seconds(self._next_update(crl))
+            if next_update > now - 2:  # OpenSSL counts whole seconds, on a coarser clock.
+                yield next_update
 
-    def _seconds(self, moment: int | None) -> float:
+    def _seconds(self, asn1_time: int | None) -> float:
         """Convert an `ASN1_TIME` to Unix time; infinity if it is missing, 0 if unreadable."""
-        if not moment:
+        if not asn1_time:
             return math.inf
         parts = _CalendarTime()
-        if self._read_time(moment, parts) != 1:
+        if self._read_time(asn1_time, parts) != 1:
             return 0.0
         second, minute, hour, day, month, year = parts[:6]
         return calendar.timegm((year + 1900, month + 1, day, hour, minute, second))
