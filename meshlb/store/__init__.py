@@ -1,8 +1,10 @@
-"""What a node keeps on its disk: `pins` and `values` in LMDB, and small `files` next to them.
+"""Everything that a node keeps on its disk.
 
-`environment` handles the files of LMDB. `directory` opens a store, which `integrity` has checked.
+There are two LMDB stores: `pins` has the stick table, and `values` has the replicated key-value
+data. `files` handles the small state files next to them. `environment` manages the files of LMDB,
+and `directory` opens a store after `integrity` has checked it for damage.
 
-No rule of the agreement between nodes is here: this package stores what it is given.
+This package only stores what it is given. The rules by which nodes agree are in `meshlb.core`.
 """
 
 from meshlb.store.directory import open_pins

@@ -1,7 +1,8 @@
-"""Lets a store wait for its disk in a thread, one job at a time, while its owner goes on.
+"""Runs a store's slow disk writes in a thread, so that the event loop does not wait for them.
 
-The owner polls for the end of a job, so the store needs no event loop. A store that is not durable
-never waits for a flush, and its jobs end at once.
+One job runs at a time. The store polls for the end of that job with `finish`, so this module needs
+no event loop itself. A store that is not durable never waits for a flush, so its jobs run at once
+in the calling thread.
 """
 
 import time
@@ -19,68 +20,84 @@ class BackgroundWriter:
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
         self._job: tuple[Future[Any], Callable[[Any], None]] | None = None
+        """The running job and the callback for its result; None if no job is running."""
         self._began_at = 0.0
         self.took_s = 0.0
-        """How long the latest job has waited for the disk."""
+        """How long the latest job has waited for the disk; always 0 if the store is not durable."""
 
     def run(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        """Start `job`; `finish` passes its result to `done`."""
+        """Start `job` in a thread; `finish` later passes its result to `on_done`."""
         self._start(lambda: job, done)
 
     def commit(
-        self, action: Callable[[Any], None], done: Callable[[bool | StoreError], None]
+        self, action: Callable[[Any], None], on_done: Callable[[bool | StoreError], None]
     ) -> None:
-        """Run `action` in a write transaction now, and start its commit.
+        """Run `action` in a write transaction now, and start its commit in a thread.
 
-        `done` gets True after the commit, False if it has to be repeated, or the error.
+        `on_done` gets True if the commit has succeeded, False if the memory map had to grow so that
+        the write has to be repeated, or else the error.
         """
 
         def end(failure: Exception | None) -> None:
             try:
                 is_written = self._environment.end(failure)
             except StoreError as error:
-                done(error)
+                on_done(error)
             else:
-                done(is_written)
+                on_done(is_written)
 
         try:
             self._start(lambda: self._environment.begin(action), end)
         except StoreError as error:
-            done(error)
+            on_done(error)
 
-    def _start(self, begin: Callable[[], Callable[[], Any]], done: Callable[[Any], None]) -> None:
-        """Run `begin`, then start the job that it returns in the same thread, as LMDB requires."""
+    def _start(
+        self, prepare: Callable[[], Callable[[], Any]], on_done: Callable[[Any], None]
+    ) -> None:
+        """Call `prepare` and wait for it, then start the job that it returns.
+
+        Both run in the same thread, because LMDB requires a write transaction to be committed by
+        the thread that began it.
+        """
         assert self._job is None
-        thread = ThreadPoolExecutor(1)
+        executor = ThreadPoolExecutor(1)
         try:
-            started = thread.submit(begin) if self._environment.is_durable else None
+            prepared = executor.submit(prepare) if self._environment.is_durable else None
         except RuntimeError:  # No thread can be started right now.
-            started = None
+            prepared = None
         try:
-            if started is None:
-                done(self.timed(begin()))
+            if prepared is None:  # Without a thread, the caller waits for the whole job.
+                on_done(self.timed(prepare()))
             else:
-                self._job = thread.submit(self.timed, started.result()), done
+                self._job = executor.submit(self.timed, prepared.result()), on_done
                 self._began_at = time.monotonic()
         finally:
-            thread.shutdown(wait=False)
+            executor.shutdown(wait=False)
 
     def timed(self, job: Callable[[], Any]) -> Any:
-        """Return the result of `job`, and set `took_s`."""
-        began_at = time.monotonic()
+        """Run `job` in this thread and return its result; record its duration in `took_s`."""
+        started_at = time.monotonic()
         try:
             return job()
         finally:
-            self.took_s = time.monotonic() - began_at if self._environment.is_durable else 0.0
+            self.took_s = time.monotonic() - started_at if self._environment.is_durable else 0.0
 
     def finish(self, timeout_s: float | None = None) -> bool:
-        """Wait for the job until it is `timeout_s` old; return whether none is under way now."""
+        """Wait for the running job, if any, and pass its result to its callback.
+
+        Args:
+            timeout_s: how long to wait, counted from the start of the job. With 0 this only
+                polls, and with None it waits as long as the job takes.
+
+        Returns:
+            False if the job is still running, otherwise True.
+        """
         if self._job is not None:
-            job, done = self._job
+            job, on_done = self._job
             if timeout_s:
                 wait([job], max(0.0, self._began_at + timeout_s - time.monotonic()))
             if timeout_s is not None and not job.done():
                 return False
             self._job = None
-            done(job.result())
+            on_done(job.result())
         return True

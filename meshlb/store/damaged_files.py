@@ -9,20 +9,23 @@ import structlog
 from meshlb.errors import StoreError
 
 ASIDE: Final = ".unusable"
-"""The suffix of files that were set aside. They may be all that is left of a cluster whose name was
-changed, so none of them ever replaces another."""
+"""The suffix of unusable files that were set aside, that is, renamed instead of deleted.
+
+Such files may be all that is left of a cluster whose name was changed, so one of them never
+overwrites another.
+"""
 
 _log = structlog.get_logger(__name__)
 
 
 def free_suffix(*paths: Path) -> str:
-    """Return a suffix with which none of `paths` exists yet."""
+    """Return the first of `.unusable`, `.2.unusable`, … that is still unused for all `paths`."""
     suffixes = chain([ASIDE], (f".{number}{ASIDE}" for number in count(2)))
     return next(s for s in suffixes if not any(Path(f"{path}{s}").exists() for path in paths))
 
 
 class DamagedFileError(StoreError):
-    """A small file can be read, but its content is not what the node has written."""
+    """A state file can be read, but its content is not what the node has written."""
 
     def __init__(self, path: Path, reason: str, remedy: str) -> None:
         super().__init__(f"{path} is damaged ({reason}); {remedy}")
@@ -37,9 +40,11 @@ def set_file_aside(path: Path, reason: str) -> None:
         StoreError: it cannot be renamed.
     """
     try:
-        kept = path.replace(f"{path}{free_suffix(path)}")
+        new_path = path.replace(f"{path}{free_suffix(path)}")
     except OSError as error:
         raise StoreError(f"{path} is damaged, and cannot be moved: {error.strerror}") from error
     _log.error(
-        "damaged file in data_dir moved aside; starting without it", reason=reason, kept=str(kept)
+        "damaged file in data_dir moved aside; starting without it",
+        reason=reason,
+        kept=str(new_path),
     )

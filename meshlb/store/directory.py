@@ -1,8 +1,10 @@
-"""Finds the directory of a node's store, and opens the store at the start.
+"""Manages a node's data directory, and opens its stores when the node starts.
 
-A node without `data_dir` gets a temporary directory. The last process of the node removes it, so a
-process that is upgraded leaves it to the next one. An unusable store either stops the node with an
-error, or is set aside (renamed) and replaced by an empty one.
+A node without the option `data_dir` gets a temporary directory. In a hot upgrade the old process
+leaves that directory to the new one, and the last process of the node removes it.
+
+A store is unusable if, for example, it is damaged or belongs to another cluster. It then either
+stops the node with an error, or is set aside (renamed) and replaced by an empty one.
 """
 
 import contextlib
@@ -37,7 +39,8 @@ class StoreDirectory:
 
         Args:
             configured: `node.data_dir`; None for a temporary directory.
-            inherited: the directory of the process before this one, which owns it until `own`.
+            inherited: in a hot upgrade, the directory of the old process. That process remains
+                its owner until `own` is called.
 
         Raises:
             StoreError: a temporary directory cannot be created.
@@ -48,21 +51,18 @@ class StoreDirectory:
         self.unusable: Sequence[Path] = ()
 
     def touch(self) -> None:
-        """Mark all files as used, because systems remove old files from temporary directories.
-
-        A store is written through a memory map, which does not update the times of its file.
-        """
+        """Update the times of all files, so that no cleaner of temporary files removes them."""
         with contextlib.suppress(OSError):  # Listing the files also fails if no descriptor is free.
             for path in (self.path, *self.path.rglob("*")):
                 with contextlib.suppress(OSError):
                     os.utime(path)
 
     def own(self) -> None:
-        """Take over the directory, because the process before this one has ended."""
+        """Take over the directory after a hot upgrade, because the old process has ended."""
         self._is_ours = True
 
     def hand_over(self) -> None:
-        """Leave the directory to the next process."""
+        """Leave the directory to the new process of a hot upgrade; `close` will not remove it."""
         self._is_ours = False
 
     def close(self) -> None:
@@ -84,14 +84,16 @@ _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
 OnUnusable = Literal["stop", "empty"] | None
+"""What to do with an unusable store: `empty` starts with an empty one; anything else raises."""
 
 
 def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbPins:
-    """Open the pins of `owner` in `data_dir`; the caller closes them. See `opened`."""
+    """Open the stick table of `owner` in `data_dir`, as `opened` does; the caller closes it."""
     set_aside_if_empty(data_dir)
     with contextlib.suppress(OSError):
         if (data_dir / JOURNAL).stat().st_size and not (data_dir / DATA).exists():
-            set_aside(data_dir, *JOURNALS)  # It belongs to tables that were moved away.
+            # The journal belongs to an LMDB file that was moved away.
+            set_aside(data_dir, *JOURNALS)
     return opened(
         lambda: LmdbPins(data_dir, owner=owner, is_durable=True),
         data_dir,
@@ -103,17 +105,17 @@ def open_pins(data_dir: Path, owner: Owner, *, on_unusable: OnUnusable) -> LmdbP
 def opened(
     open_store: Callable[[], T],
     directory: Path,
-    *others: str,
+    *other_files: str,
     contents: str = PINS,
     on_unusable: OnUnusable,
 ) -> T:
-    """Open a store and return it, whether the old one is usable or not.
+    """Open a store; if it is unusable and `on_unusable` allows it, start with an empty one.
 
     Args:
-        open_store: opens the store; called again once the directory is empty.
+        open_store: opens the store; called again after an unusable one was set aside.
         directory: the directory of the store.
-        others: the names of further files that belong to it.
-        contents: what it holds, for messages.
+        other_files: the names of files that belong to the store in addition to LMDB's.
+        contents: what the store holds ("pins" or "values"), for error messages and the log.
         on_unusable: `empty` sets aside a store that is damaged or belongs to another cluster, and
             starts with an empty one.
 
@@ -127,28 +129,32 @@ def opened(
     except UnusableStoreError as error:
         if on_unusable != "empty":
             raise
-        set_store_aside(directory, error, *others, contents=contents)
+        set_store_aside(directory, error, *other_files, contents=contents)
         return open_store()
 
 
-def set_store_aside(directory: Path, error: StoreError, *others: str, contents: str) -> None:
+def set_store_aside(directory: Path, error: StoreError, *other_files: str, contents: str) -> None:
     """Rename the files of an unusable store, and log that; may raise StoreError."""
-    lock = lock_directory(directory)
+    lock_fd = lock_directory(directory)
     try:
-        kept = set_aside(directory, *others)
+        new_path = set_aside(directory, *other_files)
     finally:
-        os.close(lock)
+        os.close(lock_fd)
     _log.error(
         f"store unusable: starting without its {contents}; its files are kept at this path",
         reason=str(error),
-        kept=str(kept),
+        kept=str(new_path),
     )
 
 
 def stores_set_aside(data_dir: Path) -> list[Path]:
-    """Return the tables of pins and values that were set aside, unless they are empty."""
+    """Return the non-empty LMDB files of pins and values that were set aside as unusable."""
     try:
-        found = (it for each in ("", "values/") for it in data_dir.glob(f"{each}{DATA}*{ASIDE}"))
+        found = (
+            match
+            for subfolder in ("", "values/")
+            for match in data_dir.glob(f"{subfolder}{DATA}*{ASIDE}")
+        )
         return sorted(path for path in found if path.stat().st_size)
     except OSError:
         return []

@@ -1,10 +1,13 @@
-"""Does a member's work on small files in a thread, so that the event loop waits for no disk.
+"""Reads and writes a node's small state files in a thread, so that the event loop never blocks.
 
-Jobs run in batches, one job at a time, and a job that waits is replaced by a later one with the
-same key. Their results are delivered after the whole batch, so a result also says that all earlier
-jobs have ended. A disk that hangs holds one thread, and two jobs for each key.
+Each job has a key, usually its file. A queued job is replaced by a later one with the same key: if
+the list of members changes three times while the disk is busy, only the last list is saved. So a
+disk that hangs ties up one thread, and at most two jobs for each key.
 
-Before and after `run`, no client is served, and jobs run at once.
+Jobs run in batches, one job at a time. Their results are delivered after the whole batch, so a
+result also means that all earlier jobs have ended.
+
+While `run` is not running, the node serves no clients, so jobs run at once in the caller's thread.
 """
 
 from collections import deque
@@ -26,9 +29,10 @@ COMMAND_WAIT_S_MAX: Final = 6.0
 """How long an operator's command waits for this disk; the command line gives up after 10 s."""
 
 WAITERS_MAX: Final = 4_096
-"""The callbacks of `after` that may wait for one batch; beyond it, the oldest is never called."""
+"""The most callbacks of `after` that wait for one batch; with more, the oldest is dropped."""
 
 _PART: Final = "files in data_dir"
+"""The name under which a bug in a job or a callback is reported."""
 
 T = TypeVar("T")
 
@@ -36,67 +40,81 @@ _log = structlog.get_logger(__name__)
 
 
 class _Batch:
+    """Jobs that run together, and the callbacks that wait until all of them have ended."""
+
     def __init__(self) -> None:
         self.jobs: dict[Hashable, tuple[Callable[[], Any], Callable[[Any], object]]] = {}
+        """Each job with the callback for its result, by key."""
         self.waiters: deque[Callable[[], object]] = deque(maxlen=WAITERS_MAX)
         self.has_jobs = trio.Event()
 
     def release(self) -> None:
+        """Call and remove all waiters; an exception in one does not stop the others."""
         while self.waiters:
             with Contained(_PART):
                 self.waiters.popleft()()
 
 
 class DiskQueue:
-    """The jobs of one membership."""
+    """The queue of disk jobs that the parts of one cluster member share."""
 
     def __init__(self) -> None:
         self._next = _Batch()
+        """The batch that collects new jobs."""
         self._current: _Batch | None = None
         self._failed = _Batch()
+        """The jobs that have raised an exception; they run again with the next batch."""
         self._is_running = self._is_hung = False
 
     def submit(
-        self, key: Hashable, job: Callable[[], T], take: Callable[[T], object] = lambda _: None
+        self, key: Hashable, job: Callable[[], T], on_result: Callable[[T], object] = lambda _: None
     ) -> None:
-        """Run `job`, and pass its result to `take` in the event loop.
+        """Run `job` in a thread, and pass its result to `on_result` in the event loop.
 
-        `key` is one of a fixed set, usually the file. A replaced job's `take` is not called. A job
-        that raises has a bug, and is tried again with the next batch.
+        `key` comes from a fixed set, and is usually the job's file. If a later job with the same
+        key replaces this one, `on_result` is not called. An exception in a job is treated as a bug,
+        and the job is tried again with the next batch.
         """
         if self._is_running:
-            self._next.jobs[key] = job, take
+            self._next.jobs[key] = job, on_result
             self._next.has_jobs.set()
         else:
-            with self._attempt(key, job, take):
-                take(job())
+            with self._attempt(key, job, on_result):
+                on_result(job())
 
     @contextmanager
     def _attempt(
-        self, key: Hashable, job: Callable[[], T], take: Callable[[T], object]
+        self, key: Hashable, job: Callable[[], T], on_result: Callable[[T], object]
     ) -> Iterator[None]:
-        """Keep a job for another try if the block raises."""
+        """Report an exception in the block as a bug, and keep the job for another try."""
         with Contained(_PART) as attempt:
             yield
             self._failed.jobs.pop(key, None)
         if attempt.has_failed:
-            self._failed.jobs[key] = job, take
+            self._failed.jobs[key] = job, on_result
 
     @property
     def _last(self) -> _Batch | None:
+        """The batch that has the most recent job; None if no job is queued or running."""
         return self._next if self._next.jobs else self._current
 
     def after(self, callback: Callable[[], object]) -> None:
-        """Call `callback` once all jobs so far have ended, or the disk hangs."""
+        """Call `callback` once all jobs submitted so far have ended, or the disk hangs."""
         if self._last is None or self._is_hung:
             callback()
         else:
             self._last.waiters.append(callback)
 
     async def wait(self, *, spent_s: float = 0.0) -> bool:
-        """Wait for all jobs so far; return False if one raises, or after `COMMAND_WAIT_S_MAX`.
+        """Wait for all jobs submitted so far, on behalf of an operator's command.
 
-        `spent_s` is deducted from that limit. Like `after`, this does not wait for a hung disk.
+        Like `after`, this stops waiting once the disk is considered hung.
+
+        Args:
+            spent_s: how long the command has waited already; it is deducted from the time limit.
+
+        Returns:
+            False if a job has raised an exception, or if `COMMAND_WAIT_S_MAX` has passed.
         """
         ended = trio.Event()
         self.after(ended.set)
@@ -106,7 +124,7 @@ class DiskQueue:
         return ended.is_set() and not self._failed.jobs
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run jobs until cancelled, and then those that are left."""
+        """Run jobs until this task is cancelled, and then finish those that are still queued."""
         self._is_running = True
         task_status.started()
         try:
@@ -121,22 +139,26 @@ class DiskQueue:
     async def _run_batch(self) -> None:
         batch = self._current = self._next
         self._next = _Batch()
-        deliveries = []
+        result_callbacks = []
+
+        # The shield lets the batch finish even if the node is stopping.
         with trio.CancelScope(shield=True):
-            for key, (job, take) in (self._failed.jobs | batch.jobs).items():
+            for key, (job, on_result) in (self._failed.jobs | batch.jobs).items():
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(run_once, _PART, self._notice_hang, batch)
-                    with self._attempt(key, job, take):
-                        deliveries.append(partial(take, await in_own_thread(job)))
-                    nursery.cancel_scope.cancel()
+                    with self._attempt(key, job, on_result):
+                        result_callbacks.append(partial(on_result, await in_own_thread(job)))
+                    nursery.cancel_scope.cancel()  # This stops the watchdog.
+
         if self._is_hung:
             _log.info("the disk of data_dir responds again")
         self._current = None
         self._is_hung = False
-        call_each(_PART, deliveries)
+        call_each(_PART, result_callbacks)
         batch.release()
 
     async def _notice_hang(self, batch: _Batch) -> None:
+        """Declare the disk hung and call all waiters, unless cancelled within `HUNG_S`."""
         await trio.sleep(HUNG_S)
         if not self._is_hung:
             _log.error("the disk of data_dir does not respond; changes wait in memory")

@@ -1,12 +1,12 @@
-"""The LMDB environment of a store: its files, who may open it, and what can go wrong.
+"""Wraps the LMDB environment (the database files) of a store of pins or of values.
 
 `Environment` locks the directory, grows the memory map, and turns LMDB's errors into `StoreError`.
 
 Durability: the stores of a node are opened with `is_durable`. LMDB then flushes new pages before it
 writes the meta page that refers to them, and flushes that page too. So a commit is on the disk once
 it ends, and no power cut can harm an earlier one. Such a commit waits for the disk, so `begin`
-leaves it to a thread. Programs that fill a store from outside do not set `is_durable`: their store
-is safe only after `sync` or `close`.
+leaves it to a thread. Programs that fill a store while no node is running do not set `is_durable`:
+their store is safe only after `sync` or `close`.
 
 The memory map is read-only, so that a full disk causes an error and not a SIGBUS. The only map to
 which LMDB writes is its reader table; see `lock_file`.
@@ -29,15 +29,20 @@ from meshlb.store.integrity import Owner
 from meshlb.store.lock_file import READERS_MAX
 
 MAP_BYTES_FIRST = 256 * 1024 * 1024
-"""The first size of the memory map. It takes address space, not memory, and has room for about
-three million pins. It is doubled when it is full."""
+"""The initial size of the memory map, which is doubled whenever it is full.
+
+It takes address space, not memory, and is enough for about three million pins.
+"""
 
 MAP_BYTES_MAX = 64 * 1024 * 1024 * 1024
 """The largest memory map; a store that needs more gets an error."""
 
 _LOCK_NAME = "meshlb.lock"
 TABLES_MAX = 8
-"""The tables of a store: meta, names, and two sets of three."""
+"""The most named databases (tables) in one environment.
+
+The store of pins has the most: `meta`, `names`, and two stick tables of three databases each.
+"""
 
 T = TypeVar("T")
 
@@ -51,10 +56,12 @@ class Environment:
     Attributes:
         lmdb: the environment.
         directory: the folder of its files.
-        readers: the number of the reader table in use; see `lock_file`.
-        on_write: called at the end of each write transaction, with whether it was committed.
-        on_reopened: called when all tables have to be opened again: `lmdb` is another environment,
-            or its map has grown, after which py-lmdb 2.2.1 forgets open tables.
+        readers: the inode number of LMDB's reader table, by which a worker process checks that it
+            uses the same table; see `lock_file`.
+        on_write: called at the end of `write`, with whether the transaction was committed. The
+            store of pins also calls it after a commit to its journal.
+        on_reopened: called when all tables have to be opened again. That is the case when `lmdb`
+            was replaced, and when its map has grown, after which py-lmdb 2.2.1 forgets open tables.
     """
 
     def __init__(
@@ -72,8 +79,8 @@ class Environment:
         Args:
             data_dir: the directory, which is created if necessary.
             owner: the node to which the store must belong; None: do not check.
-            contents: what the store holds, for messages.
-            map_bytes: the first size of the memory map.
+            contents: what the store holds ("pins" or "values"), for error messages and the log.
+            map_bytes: the initial size of the memory map.
             is_durable: whether a commit survives a power cut.
             is_shared: whether other processes may read the store. A transaction then has to end in
                 the thread that has begun it.
@@ -88,11 +95,13 @@ class Environment:
         self.on_write: Callable[[bool], None] = lambda committed: None
         self.on_reopened: Callable[[], None] = lambda: None
         self._reader: Any = None
+        """The read transaction that all reads share until the next write; None if none is open."""
         self.is_durable = is_durable
         self._is_shared = is_shared
         self.needs_sync = True
         """Whether there may be commits that `sync` has not flushed."""
         self._lock = lock_directory(data_dir)
+        """The descriptor that holds the lock on the directory; -1 after `close`."""
         try:
             self._check(owner)
             lock_file.prepare(data_dir)
@@ -105,7 +114,10 @@ class Environment:
             raise
 
     def _check(self, owner: Owner | None) -> None:
-        """Check pages and owner; a damaged store of another cluster is reported as the latter."""
+        """Check the store for damage, and that it belongs to the cluster of `owner`.
+
+        If it fails both checks, the error about the other cluster is the one that is raised.
+        """
         try:
             self._is_sound = integrity.check_pages(self.directory, contents=self._contents)
         except DamagedStoreError:
@@ -136,6 +148,7 @@ class Environment:
     def used_bytes(self) -> int:
         """How much of `MAP_BYTES_MAX` the file takes, with its free pages; 0 if that is unknown."""
         try:
+            # `st_blocks` counts units of 512 bytes.
             return (self.directory / "data.mdb").stat().st_blocks * 512
         except OSError:
             return 0
@@ -148,11 +161,11 @@ class Environment:
         return MAP_BYTES_MAX
 
     def free_readers(self) -> None:
-        """Free the pages that processes were reading when they died."""
+        """Clear the reader slots of dead processes, so that LMDB can reuse the pages they read."""
         self.lmdb.reader_check()
 
     def _end_reader(self) -> None:
-        """End the read transaction: the writer cannot reuse the pages that it sees."""
+        """End the shared read transaction, because LMDB cannot reuse the pages that it sees."""
         if self._reader is not None:
             self._reader.abort()
             self._reader = None
@@ -160,7 +173,7 @@ class Environment:
     def write(self, action: Callable[[Any], T], *, is_reported: bool = True) -> T:
         """Run `action` in one write transaction, and again with a larger map if the map is full.
 
-        `is_reported` says whether `on_write` is called.
+        `on_write` is called afterwards, unless `is_reported` is False.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written.
@@ -190,7 +203,7 @@ class Environment:
         Readers see the old state until `end`, which must be called before the next transaction.
 
         Returns:
-            A function that commits; `end` takes its result.
+            A function that commits the transaction. Pass its result to `end`.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written.
@@ -209,12 +222,17 @@ class Environment:
         except BaseException:
             transaction.abort()
             raise
-        # Begin to read now: no reader may begin while a commit writes the meta page.
+        # Open the read transaction now, because none may be opened while the commit writes the meta
+        # page.
         self.read()
         return partial(_commit, transaction)
 
     def end(self, failure: Exception | None) -> bool:
-        """Finish a commit; return True if it succeeded, False if it has to be repeated at once.
+        """Finish the commit that `begin` has started; `failure` is what its function returned.
+
+        Returns:
+            True if the commit has succeeded. False if the memory map was full: it has grown now,
+            and the write has to be repeated.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written.
@@ -226,7 +244,7 @@ class Environment:
         return failure is None
 
     def _recover(self, failure: Exception) -> None:
-        """Make the store writable again; raise StoreError if that takes more than a larger map."""
+        """Double the memory map if `failure` says that it is full; otherwise raise StoreError."""
         if isinstance(failure, lmdb.MapFullError):
             map_bytes = self.lmdb.info()["map_size"] * 2
             if map_bytes > MAP_BYTES_MAX:
@@ -236,20 +254,23 @@ class Environment:
             self.lmdb.set_mapsize(map_bytes)
             self.on_reopened()
             return
+
         if isinstance(failure, lmdb.CorruptedError | lmdb.PageNotFoundError):
             self._is_sound = False
             raise integrity.damaged(self.directory, str(failure), contents=self._contents)
+
         self._revive()
         raise self.unwritable(failure) from failure
 
     def unwritable(self, failure: Exception) -> StoreError:
         """Return the error for a disk that is full or fails."""
-        # LMDB reports an incomplete write as an input/output error.
-        about = f"{_free_bytes(self.directory):,} bytes free"
-        return StoreError(f"cannot write to {self.directory}, {about}: {failure}")
+        # LMDB reports an incomplete write as an I/O error, so the free space is added to show
+        # whether the disk is full.
+        free_space = f"{_free_bytes(self.directory):,} bytes free"
+        return StoreError(f"cannot write to {self.directory}, {free_space}: {failure}")
 
     def _revive(self) -> None:
-        """Reopen the store if LMDB has given it up, as it does when it cannot write a meta page."""
+        """Reopen the environment if LMDB has panicked, as after a failed write of a meta page."""
         try:
             self.lmdb.begin().abort()
         except lmdb.PanicError:
@@ -274,7 +295,7 @@ class Environment:
 
     def close(self) -> None:
         """Flush and close the store. Closing twice does no harm."""
-        environment = getattr(self, "lmdb", None)
+        environment = getattr(self, "lmdb", None)  # It is missing if `__init__` has failed.
         if environment is not None and self._lock >= 0:
             self._close(environment)
         if self._lock >= 0:
@@ -291,11 +312,13 @@ class Environment:
             environment.close()
         else:
             environment.close()
+            # Without the mark, the next start checks every page for damage.
             if self._is_sound:
                 integrity.mark_clean(self.directory)
 
 
 def _commit(transaction: Any) -> Failure:
+    """Commit `transaction`; return the error instead of raising it, and None on success."""
     try:
         transaction.commit()
     except lmdb.Error as error:
@@ -304,36 +327,40 @@ def _commit(transaction: Any) -> Failure:
 
 
 def _create(directory: Path) -> None:
-    """Create a missing store in one step, because LMDB does not flush its first two pages."""
+    """Create the LMDB file atomically if it is missing or empty.
+
+    LMDB does not flush the first two pages of a new file. So the file is created under a temporary
+    name, flushed, and then renamed.
+    """
     path = directory / integrity.DATA
-    draft = directory / f"{integrity.DATA}.new"
+    temporary_path = directory / f"{integrity.DATA}.new"
     try:
         if path.exists() and path.stat().st_size:
             return
-        draft.unlink(missing_ok=True)
-        with lmdb.open(str(draft), subdir=False, lock=False, mode=0o600) as environment:
+        temporary_path.unlink(missing_ok=True)
+        with lmdb.open(str(temporary_path), subdir=False, lock=False, mode=0o600) as environment:
             environment.sync(True)
-        draft.replace(path)
+        temporary_path.replace(path)
     except (OSError, lmdb.Error) as error:
-        reason = str(error).removeprefix(f"{draft}: ")
+        reason = str(error).removeprefix(f"{temporary_path}: ")
         raise StoreError(f"data_dir {directory} cannot be used: {reason}") from error
     _flush_names(directory)
 
 
 def _flush_names(directory: Path) -> None:
-    """Flush directory entries, without which a power cut loses even a flushed file."""
+    """Fsync `directory` and its two parents; otherwise a power cut may lose even a flushed file."""
     # The node's own directory may be new as well.
-    for each in (directory, *directory.absolute().parents[:2]):
+    for folder in (directory, *directory.absolute().parents[:2]):
         with contextlib.suppress(OSError):  # Directories above may be unreadable.
-            flush_names(each)
+            flush_names(folder)
 
 
 def _free_bytes(directory: Path) -> int:
     try:
-        about = os.statvfs(directory)
+        disk = os.statvfs(directory)
     except OSError:
         return 0
-    return about.f_bavail * about.f_frsize
+    return disk.f_bavail * disk.f_frsize
 
 
 def lock_directory(directory: Path) -> int:
@@ -346,23 +373,24 @@ def lock_directory(directory: Path) -> int:
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = os.open(directory / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        lock_fd = os.open(directory / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise StoreError(f"data_dir {directory} cannot be used: {error.strerror}") from error
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:
-        os.close(lock)
+        os.close(lock_fd)
         raise StoreError(f"data_dir {directory} is in use by another node") from error
     except OSError as error:
-        os.close(lock)
+        os.close(lock_fd)
         raise StoreError(f"data_dir {directory} cannot be locked: {error.strerror}") from error
-    return lock
+    return lock_fd
 
 
 def _open(
     directory: Path, map_bytes: int, contents: str, *, is_durable: bool, is_shared: bool
 ) -> Any:
+    """Open the LMDB environment in `directory`, and turn LMDB's errors into `StoreError`."""
     try:
         return lmdb.open(
             str(directory),

@@ -1,9 +1,11 @@
-"""Small files next to the store: secrets, the overrides of operators, and the last members.
+"""Reads and writes a node's small state files: secrets, operators' overrides and known members.
 
-Only this user can read them, and each is replaced as a whole or not at all. The keyring, the
-overrides of operators and the members belong to one cluster. Their files begin with its *label* (a
-hash of its name), because a node that moves to another cluster must not take them along; if it
-moves back, it uses them again. A node without a cluster has a secret of its own, `cookie.secret`.
+Only the node's user can read these files, and each is replaced atomically.
+
+The keyring, the overrides and the members belong to one cluster, so their files begin with the
+cluster's label, a hash of its name. A node that moves to another cluster must not use them there;
+if it moves back, it uses them again. A node without a cluster has a secret of its own, in
+`cookie.secret`.
 """
 
 import os
@@ -26,20 +28,22 @@ from meshlb.wire.seal import CLUSTER_LABEL_BYTES, ClusterLabel, key_id_of
 
 
 def write_private(path: Path, content: bytes, *, is_durable: bool = True) -> None:
-    """Replace the content of `path` with `content`, or change nothing; flush it if `is_durable`.
+    """Atomically replace `path` with a file that has `content`, and that only this user can read.
+
+    With `is_durable`, the file is flushed so that it survives a power cut.
 
     Raises:
         StoreError: the file cannot be written.
     """
-    draft = _draft_of(path)
+    temporary_path = _draft_of(path)
     try:
-        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
             if is_durable:
                 os.fsync(file.fileno())
-        draft.replace(path)
+        temporary_path.replace(path)
         if is_durable:
             flush_names(path.parent)
     except OSError as error:
@@ -74,7 +78,7 @@ def read_private(path: Path) -> bytes | None:
 
 
 def own_secret(data_dir: Path) -> bytes:
-    """Return the secret in `data_dir`, which is generated at the first start.
+    """Return the secret of a node without a cluster; generate it at the first start.
 
     Raises:
         StoreError: the file cannot be read or written, or has no valid secret.
@@ -84,7 +88,8 @@ def own_secret(data_dir: Path) -> bytes:
     if secret is None:
         secret = secrets.token_bytes(CLUSTER_SECRET_BYTES)
         write_private(path, secret)
-    # A repaired file system may have filled it with zeros, which anybody could guess.
+    # A file system repair may have filled part of the file with zeros, which anybody could guess.
+    # Eight zero bytes in a row are taken as a sign of that.
     if len(secret) != CLUSTER_SECRET_BYTES or bytes(8) in secret:
         reason = f"expected {CLUSTER_SECRET_BYTES} bytes that are random"
         raise DamagedFileError(path, reason, "remove the file to have a new secret generated")
@@ -100,9 +105,14 @@ T = TypeVar("T")
 
 
 class ClusterFile(Generic[T]):
-    """A file with one value that belongs to a cluster; without a `data_dir` nothing is saved."""
+    """A state file that holds one value, which belongs to one cluster.
+
+    The file consists of a magic line, the cluster's label (a hash of its name), and the packed
+    value. Without a `data_dir`, nothing is saved.
+    """
 
     _is_failing = False
+    """Whether the last `try_to_save` has failed, so that the failure is already in the log."""
 
     def __init__(
         self,
@@ -115,7 +125,16 @@ class ClusterFile(Generic[T]):
         remedy: str,
         is_durable: bool = True,
     ) -> None:
-        """`unpack` raises `WireError` or `ValueError` for a damaged file; `remedy` is advice."""
+        """Describe the file `name` in `data_dir`; nothing is read yet.
+
+        Args:
+            label: the label of the node's present cluster.
+            pack: turns the value into bytes.
+            unpack: turns bytes into the value; raises `WireError` or `ValueError` if they are
+                damaged.
+            remedy: what the error for a damaged file advises the operator to do.
+            is_durable: whether each save is flushed.
+        """
         self._path = None if data_dir is None else data_dir / name
         self._magic = f"meshlb {name} 1\n".encode()
         self._label = label
@@ -132,33 +151,42 @@ class ClusterFile(Generic[T]):
         """
         if self._path is None:
             return None
-        start = len(self._magic) + CLUSTER_LABEL_BYTES
-        framed = read_private(self._path)
-        if framed is not None and framed.startswith(self._magic):
-            label = framed[len(self._magic) : start]
-            if any(framed[start:]) and label != self._label:
+        payload_start = len(self._magic) + CLUSTER_LABEL_BYTES
+        content = read_private(self._path)
+
+        # A file of another cluster is renamed, and kept in case the node returns there.
+        if content is not None and content.startswith(self._magic):
+            label = content[len(self._magic) : payload_start]
+            # A payload of only zeros suggests damage, so the label is then not trusted either.
+            if any(content[payload_start:]) and label != self._label:
                 _log.warning(
                     "a state file in data_dir belongs to another cluster; it is unused, and kept"
                     " at this path",
                     kept=str(self._of(label)),
                 )
                 _move(self._path, self._of(label))
-                framed = None
-        if framed is None:
+                content = None
+
+        # If the node has been in its present cluster before, restore the file from that time.
+        if content is None:
             _move(self._of(self._label), self._path)
-            framed = read_private(self._path)
-        if framed is None:
+            content = read_private(self._path)
+        if content is None:
             return None
-        if not framed.startswith(self._magic) or len(framed) < start:
-            reason = "its header is missing" if framed else "it is empty"
+
+        if not content.startswith(self._magic) or len(content) < payload_start:
+            reason = "its header is missing" if content else "it is empty"
             raise DamagedFileError(self._path, reason, self._remedy)
         try:
-            return self._unpack(framed[start:])
+            return self._unpack(content[payload_start:])
         except (WireError, ValueError) as error:
             raise DamagedFileError(self._path, str(error), self._remedy) from error
 
     def peek(self) -> T | None:
-        """Return the value if it can be read, and change nothing; for commands, also as root."""
+        """Return the saved value, or None if it cannot be read or belongs to another cluster.
+
+        Unlike `load`, this changes no file. It is meant for commands, which may run as root.
+        """
         if self._path is not None:
             with suppress(OSError, WireError, ValueError), open_to_read(self._path) as file:
                 if file.read(len(self._magic + self._label)) == self._magic + self._label:
@@ -166,7 +194,7 @@ class ClusterFile(Generic[T]):
         return None
 
     def _of(self, label: ClusterLabel | bytes) -> Path:
-        """Return where the file of a cluster is while the node belongs to another one."""
+        """Return the path that the file of the cluster `label` has while the node is in another."""
         assert self._path is not None
         return self._path.with_name(f"{self._path.name}.{label.hex()}")
 
@@ -180,16 +208,17 @@ class ClusterFile(Generic[T]):
             content = self._magic + self._label + self._pack(value)
             write_private(self._path, content, is_durable=self._is_durable)
 
-    def try_to_save(self, value: T, complain: Callable[..., object], complaint: str) -> bool:
+    def try_to_save(self, value: T, log_failure: Callable[..., object], message: str) -> bool:
         """Save `value` and return whether that succeeded.
 
-        If it fails, `complain` logs `complaint`, once until a value can be saved again.
+        A failure is logged with `log_failure(message, reason=…)`, but only once until a save
+        succeeds again.
         """
         try:
             self.save(value)
         except StoreError as error:
             if not self._is_failing:
-                complain(complaint, reason=str(error))
+                log_failure(message, reason=str(error))
             self._is_failing = True
             return False
         self._is_failing = False
@@ -197,6 +226,7 @@ class ClusterFile(Generic[T]):
 
 
 def _move(source: Path, target: Path) -> None:
+    """Rename `source` to `target`; do nothing if `source` does not exist."""
     try:
         source.replace(target)
     except FileNotFoundError:
@@ -209,31 +239,41 @@ KEYRING_FILE: Final = "keyring"
 
 
 class KeyringFile(ClusterFile[KeyringState]):
-    """The keyring file. `retired_secrets` keeps a second record (*notes*) of removed secrets.
+    """The file with the cluster's secrets, and a second record of those that were removed.
 
-    Releases up to 0.3.1 save the keyring without notes. To detect that, an empty `keyring.new` is
-    left in place: every release renames that file when it saves, so while it exists, the notes are
-    complete.
+    A removed secret must not come back into use if this file is lost. So each removal is also
+    stored as a marker file in a folder of its own; see `retired_secrets`.
+
+    Releases up to 0.3.1 save the keyring without such markers. To detect that, an empty
+    `keyring.new` is left in place. Every release uses that name for its temporary file, and renames
+    it when it saves. So as long as the empty file exists, the markers are complete.
     """
 
     @property
     def _retired(self) -> Path | None:
+        """The folder with the marker files of removed secrets; None without a `data_dir`."""
         name = f"retired-secrets.{self._label.hex()}"
         return None if self._path is None else self._path.with_name(name)
 
     def load(self) -> KeyringState | None:
-        """Return the keyring; raise `DamagedFileError` only if a node can safely do without it."""
+        """Return the saved keyring; None if there is none for this cluster.
+
+        Raises:
+            DamagedFileError: the file is damaged, but the node can safely start without it,
+                because the markers list all removed secrets.
+            StoreError: the file cannot be read, or it is damaged and the markers are incomplete.
+        """
         try:
-            kept = super().load()
+            keyring = super().load()
         except DamagedFileError as damage:
             if self._has_complete_notes():
                 raise
             raise StoreError(f"{damage}. Only this file said which secrets were removed") from None
-        if kept is not None:
+        if keyring is not None:
             with suppress(StoreError):  # A full disk must not keep the node from starting.
-                self._note(kept)  # A release up to 0.3.1 may have written it.
+                self._note(keyring)  # A release up to 0.3.1 may have saved it without markers.
                 self._mark_notes_complete()
-        return kept
+        return keyring
 
     def save(self, value: KeyringState) -> None:
         self._note(value)
@@ -241,8 +281,9 @@ class KeyringFile(ClusterFile[KeyringState]):
         self._mark_notes_complete()
 
     def _mark_notes_complete(self) -> None:
+        """Create the empty `keyring.new`, which shows that every removal has its marker file."""
         if self._path is not None and not self._has_complete_notes():
-            with suppress(OSError):  # Without the mark, a damaged keyring stops the node.
+            with suppress(OSError):  # Without that file, a damaged keyring merely stops the node.
                 os.close(
                     os.open(_draft_of(self._path), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
                 )
@@ -251,14 +292,22 @@ class KeyringFile(ClusterFile[KeyringState]):
     def _has_complete_notes(self) -> bool:
         if self._path is None or self._retired is None:
             return False
-        draft = _draft_of(self._path)
-        return self._retired.is_dir() and draft.is_file() and draft.stat().st_size == 0
+        temporary_path = _draft_of(self._path)
+        return (
+            self._retired.is_dir()
+            and temporary_path.is_file()
+            and temporary_path.stat().st_size == 0
+        )
 
     def removals(self, *, by: NodeName) -> tuple[KeyOverride, ...]:
-        """Return all removals, also those that no longer fit the keyring; see `retired_in`."""
+        """Return the removals of secrets that the markers record, attributed to the node `by`.
+
+        They include old removals for which the keyring no longer has space.
+        """
         return () if self._retired is None else retired_in(self._retired, by=by)
 
     def _note(self, state: KeyringState) -> None:
+        """Update the marker files to match the removed and the installed secrets of `state`."""
         installed = [*(key_id_of(key.secret) for key in state.installed), *state.held]
         try:
             if self._retired is not None and note_retired(self._retired, state.removed, installed):
@@ -295,17 +344,17 @@ def _messages_file(
     data_dir: Path | None,
     name: str,
     label: ClusterLabel,
-    pick: Callable[[Iterable[Message]], Iterable[M]],
+    select: Callable[[Iterable[Message]], Iterable[M]],
     *,
     remedy: str,
 ) -> ClusterFile[Iterable[M]]:
-    """Return a file for one batch of messages; `pick` returns those of the expected kinds."""
+    """Return a file for one batch of wire messages; `select` keeps those of the expected type."""
     return ClusterFile(
         data_dir,
         name,
         label,
         pack=encode,
-        unpack=lambda content: pick(decode(content)),
+        unpack=lambda content: select(decode(content)),
         remedy=remedy,
     )
 
@@ -325,7 +374,7 @@ def overrides_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[It
 
 
 def members_file(data_dir: Path | None, label: ClusterLabel) -> ClusterFile[Iterable[MemberUpdate]]:
-    """Return the file for the other members that were live last."""
+    """Return the file that lists the other members which were last known to be alive."""
     remedy = "remove it: the node finds the other members through `join`"
     return _messages_file(
         data_dir,

@@ -1,9 +1,10 @@
-"""A file through which a process leaves some bytes to the next one in its directory.
+"""A file through which a process leaves some bytes to the next process in the same directory.
 
-A voter uses it for the address leases that it has granted. A process that starts removes the file
-of the one before, and creates an empty file of its own. So nothing is read twice, and nobody reads
-what an earlier process writes too late. The file need not survive the end of the machine, so it is
-not flushed.
+A voter uses it to remember, across a restart, the leases on floating addresses that it has granted.
+
+A process that starts reads and removes the previous file, and creates an empty one of its own. So
+nothing is read twice, and whatever the previous process writes too late goes to a deleted file. The
+file need not survive a reboot, so it is not flushed.
 """
 
 import contextlib
@@ -16,12 +17,12 @@ LEFT_BYTES_MAX: Final = 1 << 20
 
 
 class HandoffFile:
-    """The file of this process.
+    """The handoff file of this process, and the content of the previous one.
 
     Attributes:
-        found: the bytes that an earlier process has left; empty if there are none.
-        fd: the descriptor to which this process writes, or another one after its end; None if the
-            file cannot be created.
+        found: the bytes that the previous process has left; empty if there are none.
+        fd: the descriptor of the new file; None if it cannot be created, or is closed. If this
+            process is killed, a helper process may write to the file in its place.
     """
 
     def __init__(self, path: Path) -> None:
@@ -34,19 +35,19 @@ class HandoffFile:
         try:
             with contextlib.suppress(FileNotFoundError):
                 with path.open("rb") as file:
-                    found = file.read(LEFT_BYTES_MAX)
+                    content = file.read(LEFT_BYTES_MAX)
                 path.unlink()
-                self.found = found
+                self.found = content
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             self.fd = os.open(path, flags, 0o600)
         except OSError:
             return
 
-    def leave(self, left: bytes) -> None:
-        """Write `left` for the next process, and close the file."""
+    def leave(self, content: bytes) -> None:
+        """Write `content` for the next process, and close the file."""
         if self.fd is not None:
             with contextlib.suppress(OSError):
-                os.write(self.fd, left)
+                os.write(self.fd, content)
         self.close()
 
     def close(self) -> None:

@@ -1,8 +1,11 @@
-"""Checks whether the files in a data directory can be trusted, and sets them aside if not.
+"""Checks whether the LMDB store in a directory can be trusted, and renames its files if not.
 
-Two files next to the store help with that. `clean` says that nothing has touched the store since a
-node closed it; without it, every page is read at the start. `owner` names the cluster and the node
-of the store, because the data of one cluster must not reach another.
+Two files next to the store help with that:
+
+* `clean` is written when a node closes the store, and has the size and mtime of the LMDB file. If
+  it is missing or does not match, every page is read at the next start.
+* `owner` names the cluster and the node to which the store belongs, because the data of one
+  cluster must not reach another.
 """
 
 import os
@@ -29,7 +32,7 @@ LOCK: Final = "lock.mdb"
 CLEAN: Final = "clean"
 OWNER: Final = "owner"
 PINS: Final = "pins"
-"""The default for what a store holds, as messages call it."""
+"""The default for the `contents` arguments, which tell error messages what a store holds."""
 
 ENDINGS_BY_DAMAGE: Final = frozenset(
     {
@@ -42,8 +45,10 @@ ENDINGS_BY_DAMAGE: Final = frozenset(
         signal.SIGSEGV,
     }
 )
-"""Signals that a damaged store causes in a process that reads it. Any other signal comes from
-outside: from the kernel when memory runs out, a supervisor or an operator."""
+"""The signals by which a damaged store kills a process that reads it.
+
+Any other signal comes from outside: from the kernel's OOM killer, a supervisor or an operator.
+"""
 
 _log = structlog.get_logger(__name__)
 
@@ -51,11 +56,11 @@ _log = structlog.get_logger(__name__)
 def check_pages(directory: Path, *, contents: str = PINS) -> bool:
     """Check every page of the store, unless it is unchanged since a clean shutdown.
 
-    After that, the store is marked as in use until `mark_clean`.
+    The file `clean` is then removed, which marks the store as in use until `mark_clean`.
 
     Returns:
-        Whether the store is sound. False if it could not be checked for another reason, such as a
-            lack of memory; such a store may still be sound.
+        True if the store is intact, or does not exist yet. False if it could not be checked, for
+        example for lack of memory; such a store may still be intact.
 
     Raises:
         UnusableStoreError: the store is damaged.
@@ -65,29 +70,33 @@ def check_pages(directory: Path, *, contents: str = PINS) -> bool:
     try:
         with (directory / DATA).open("rb") as file:
             if not file.read(1):
-                return True
+                return True  # An empty file has no pages to check.
     except FileNotFoundError:
         return True
     except OSError as error:
         raise _unreachable(directory, error) from error
-    obstacle = ""
+
+    unchecked_reason = ""
     if read_private(directory / CLEAN) != _fingerprint(directory):
-        obstacle = _read_through(directory, contents)
-    if obstacle:
+        unchecked_reason = _read_through(directory, contents)
+    if unchecked_reason:
         _log.warning(
-            "could not check a store in data_dir for damage: using it unchecked", reason=obstacle
+            "could not check a store in data_dir for damage: using it unchecked",
+            reason=unchecked_reason,
         )
+
     try:
         (directory / CLEAN).unlink(missing_ok=True)
     except OSError as error:
         raise _unreachable(directory, error) from error
-    return not obstacle
+    return not unchecked_reason
 
 
 def set_aside_if_empty(directory: Path) -> None:
-    """Log an empty store, and move it away.
+    """If the LMDB file of a store that has been opened before is empty, rename it and log that.
 
-    This is no error: there is nothing to rescue, and a power cut after the first start causes it.
+    The node goes on, because there is nothing to rescue, and a power cut after the first start can
+    cause this.
     """
     with suppress(OSError, StoreError):
         if (directory / OWNER).exists() and not (directory / DATA).stat().st_size:
@@ -95,20 +104,24 @@ def set_aside_if_empty(directory: Path) -> None:
 
 
 def _read_through(directory: Path, contents: str) -> str:
-    """Have `walk` read the store; return why that was not possible, or an empty text.
+    """Run the program `walk`, which reads every page of the store, in a child process.
+
+    Returns:
+        An empty string if the store is intact, or else the reason why it could not be checked.
 
     Raises:
         UnusableStoreError: the store is damaged.
     """
-    # In an archive the module is not a file. It is then found by name, with all that the package
-    # imports.
+    # If meshlb runs from a zip archive, `walk` is not a file. It is then run with `-m`, which also
+    # loads all that its package imports.
     program = [walk.__file__] if Path(walk.__file__).is_file() else ["-m", walk.__name__]
-    python, kept = child_python("-P", "-S")
+    # `-P` and `-S` keep Python from extending `sys.path`; the child gets this process's instead.
+    python_command, inherited_fds = child_python("-P", "-S")
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     try:
-        done = subprocess.run(
-            [*python, *program, str(directory)],
-            pass_fds=kept,
+        process = subprocess.run(
+            [*python_command, *program, str(directory)],
+            pass_fds=inherited_fds,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -118,14 +131,17 @@ def _read_through(directory: Path, contents: str) -> str:
         )
     except (OSError, ValueError) as error:
         return f"cannot start the checking process: {error}"
-    if done.returncode < 0:
-        if -done.returncode not in ENDINGS_BY_DAMAGE:
-            return f"the checking process was killed by {_signal_name(-done.returncode)}"
-        reason = f"reading it crashes with {_signal_name(-done.returncode)}"
+
+    if process.returncode < 0:  # A signal has killed the child.
+        if -process.returncode not in ENDINGS_BY_DAMAGE:
+            return f"the checking process was killed by {_signal_name(-process.returncode)}"
+        reason = f"reading it crashes with {_signal_name(-process.returncode)}"
         raise damaged(directory, reason, contents=contents)
-    if done.returncode == walk.DAMAGED and done.stdout.strip():
-        raise damaged(directory, _last_line(done.stdout), contents=contents)
-    return _last_line(done.stderr) or f"status {done.returncode}" if done.returncode else ""
+    if process.returncode == walk.DAMAGED and process.stdout.strip():
+        raise damaged(directory, _last_line(process.stdout), contents=contents)
+    if process.returncode:
+        return _last_line(process.stderr) or f"status {process.returncode}"
+    return ""
 
 
 def _signal_name(number: int) -> str:
@@ -135,8 +151,8 @@ def _signal_name(number: int) -> str:
         return f"signal {number}"
 
 
-def _last_line(words: str) -> str:
-    return words.strip().rpartition("\n")[2]
+def _last_line(text: str) -> str:
+    return text.strip().rpartition("\n")[2]
 
 
 def mark_clean(directory: Path) -> None:
@@ -153,18 +169,25 @@ def mark_clean(directory: Path) -> None:
 
 @contextmanager
 def distrusted(directory: Path) -> Iterator[None]:
-    """Have every page read when the store is opened: a bad block does not change the mtime."""
+    """Make a store that is opened in this block check every page, even after a clean shutdown.
+
+    A bad disk block does not change the mtime, so the file `clean` cannot rule out such damage.
+    """
     paths = [path for path in directory.iterdir() if path.name != LOCK]
-    written_ns = max(path.lstat().st_mtime_ns for path in paths)
+    last_write_ns = max(path.lstat().st_mtime_ns for path in paths)
     (directory / CLEAN).unlink(missing_ok=True)
     yield
-    with suppress(OSError):  # The time of the last write dates the values of releases up to 0.4.1.
-        os.utime(directory / CLEAN, ns=(written_ns, written_ns))
+
+    # Values that releases up to 0.4.1 have stored are dated by the last write in the directory, so
+    # the new file `clean` must not look more recent than that.
+    with suppress(OSError):
+        os.utime(directory / CLEAN, ns=(last_write_ns, last_write_ns))
 
 
 def _fingerprint(directory: Path) -> bytes:
-    about = (directory / DATA).stat()
-    return b"%d %d\n" % (about.st_size, about.st_mtime_ns)
+    """Return the size and mtime of the LMDB file, in the form that the file `clean` has."""
+    stat = (directory / DATA).stat()
+    return b"%d %d\n" % (stat.st_size, stat.st_mtime_ns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,51 +209,59 @@ def check_owner(directory: Path, owner: Owner, *, contents: str = PINS) -> None:
         StoreError: the file with the owner cannot be read or written.
     """
     path = directory / OWNER
-    words = f'cluster = "{owner.cluster}"\nnode = "{owner.node}"\n'
-    noted = read_private(path)
-    if noted == words.encode():
+    expected_text = f'cluster = "{owner.cluster}"\nnode = "{owner.node}"\n'
+    saved_text = read_private(path)
+    if saved_text == expected_text.encode():
         return
-    if noted is not None and (directory / DATA).exists():
+
+    if saved_text is not None and (directory / DATA).exists():
         try:
-            known = Owner(**tomllib.loads(noted.decode()))
+            saved = Owner(**tomllib.loads(saved_text.decode()))
         except (ValueError, TypeError):
             set_file_aside(path, "it does not name a cluster and a node")
-            known = owner
-        if known.cluster != owner.cluster:
+            saved = owner
+        if saved.cluster != owner.cluster:
             raise UnusableStoreError(
                 f"expected the {contents} of {_named(owner.cluster)} in {directory}, and found "
-                f"those of {_named(known.cluster)}: give this node a data_dir of its own, or move "
+                f"those of {_named(saved.cluster)}: give this node a data_dir of its own, or move "
                 f"{DATA} away; if only the name has changed, remove {path}"
             )
-        if known.node != owner.node:
+        if saved.node != owner.node:
             _log.warning(
                 f"using the {contents} of a node with another name; two nodes must not share a "
                 "data_dir",
                 data_dir=str(directory),
-                owner=known.node,
+                owner=saved.node,
                 node=owner.node,
             )
-    write_private(path, words.encode())
+    write_private(path, expected_text.encode())
 
 
 def _named(cluster: str) -> str:
     return f'the cluster "{cluster}"' if cluster else "a node without a cluster"
 
 
-def set_aside(directory: Path, *others: str) -> Path:
-    """Rename the files of an unusable store to make room for an empty one; return the new path.
+def set_aside(directory: Path, *other_files: str) -> Path:
+    """Rename the files of an unusable store, so that an empty one can be created in its place.
 
-    `others` are the names of further files that belong to it.
+    `other_files` are the names of files that belong to the store in addition to LMDB's.
+
+    Returns:
+        The new path of the LMDB data file.
 
     Raises:
         StoreError: the files cannot be renamed.
     """
-    names = [name for name in (DATA, LOCK, OWNER, CLEAN, *others) if (directory / name).exists()]
+    names = [
+        name for name in (DATA, LOCK, OWNER, CLEAN, *other_files) if (directory / name).exists()
+    ]
     suffix = free_suffix(*(directory / name for name in names))
     try:
         for name in names:
             os.replace(directory / name, directory / f"{name}{suffix}")
-            flush_names(directory)  # No power cut may leave the tables without their owner or key.
+            # The data file is renamed first, and each rename is flushed, so that no power cut
+            # leaves the data in place without its owner or its key.
+            flush_names(directory)
     except OSError as error:
         raise _unreachable(directory, error) from error
     return directory / f"{DATA}{suffix}"

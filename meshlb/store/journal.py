@@ -1,19 +1,21 @@
-"""The write-ahead log of a store: recent commits that its LMDB tables do not have yet.
+"""The write-ahead log (journal) of a store: recent commits that its LMDB tables do not have yet.
 
 An LMDB commit writes pages all over its file, and flushes the disk twice. The journal makes such
-commits rare: it appends each batch of changes as one checksummed record, a *group*. The store of
-values flushes each group at once, unless `flush = "second"`; the store of pins flushes later.
+commits rare: it appends each batch of changes as one checksummed entry, which error messages call a
+group. The store of values flushes each entry at once, unless the option `flush` is "second"; the
+store of pins flushes later.
 
-Groups belong to a *generation*, a random id that is stored in the tables. An LMDB commit includes
-everything in the journal, and names a new generation: the next group is written at the beginning of
-the file again, and older groups are ignored. A mark at the end of the file shows that it has not
-been emptied, truncated or filled with zeros.
+From time to time a checkpoint writes everything in the journal to LMDB. The same LMDB commit stores
+a new generation, a random id with which each further entry begins. The next entry is written at the
+beginning of the file again, and entries of older generations are ignored. A mark at the end of the
+file shows that the file has not been emptied, truncated or filled with zeros.
 
-If each group is flushed at once, a power cut can damage only the last, which was not acknowledged.
-Otherwise it may lose any unflushed group, so reading stops at the first gap.
+If each entry is flushed at once, a power cut can damage only the last, which was not acknowledged.
+Otherwise it may lose any unflushed entry, so reading stops at the first gap.
 
-New pins must be written while an LMDB commit is still under way and needs the old groups. So their
-next generation begins in a second file, the *bridge*; the one after it is in the first file again.
+New pins have to be journaled even during a checkpoint, which still needs the old entries. So their
+next generation begins in a second file, `journal.bridge`. The generation after that is in the first
+file again.
 """
 
 import errno
@@ -30,32 +32,38 @@ from meshlb.store.files import flush_names, read_private
 from meshlb.store.integrity import damaged
 
 JOURNAL: Final = "journal"
-"""The name of the file, next to the store."""
+"""The name of the main journal file, which is next to the LMDB files."""
 
 BRIDGE: Final = "journal.bridge"
+"""The name of the second journal file, which takes new pins during a checkpoint of the first."""
 JOURNALS: Final = JOURNAL, BRIDGE
 
 _IN_BRIDGE: Final = b"brdg"
 """The prefix of the ids of generations that are in the bridge file."""
 
 JOURNAL_BYTES_MAX: Final = 2 * 1024 * 1024
-"""The size of the journal of values; when it is full, the tables are committed. It has room for
-some thousand changes, which takes LMDB some milliseconds."""
+"""The size of the journal of values; when it is full, its entries are written to LMDB.
+
+It holds some thousand changes, which LMDB writes in some milliseconds.
+"""
 
 GENERATION_BYTES: Final = 8
 
 _HEAD: Final = struct.Struct(f"<{GENERATION_BYTES}sII")
-"""The generation, the number of the group, and its length. A checksum follows, and then the
-group."""
+"""The header of an entry: its generation, its sequence number, and the length of its payload.
+
+A CRC-32 of header and payload follows, and then the payload.
+"""
 _CHECK: Final = struct.Struct("<I")
 _BEFORE: Final = _HEAD.size + _CHECK.size
 _END_MARK: Final = b"meshlb journal end\n"
 _PAGE_BYTES: Final = 4_096
 _AHEAD_BYTES: Final = 256 * 1024
+"""How much of the file the kernel is asked to cache, from where the next entry is written."""
 
 
 def file_of(generation: bytes) -> str:
-    """Return the name of the file that has the groups of `generation`."""
+    """Return the name of the journal file that has the entries of `generation`."""
     return BRIDGE if generation.startswith(_IN_BRIDGE) else JOURNAL
 
 
@@ -66,23 +74,30 @@ def new_generation(name: str = JOURNAL) -> bytes:
 
 
 class Journal:
-    """The file, open until `close`. `append`, `mark_end` and `flush` may be called in any thread.
+    """A journal file that is open for writing until `close`.
+
+    `append`, `mark_end` and `flush` may be called in any thread.
 
     Attributes:
-        has_failed: whether a write or a flush of this generation has failed. Further groups have to
-            go to the tables then, because the kernel may have dropped what it could not write.
+        has_failed: whether a write or a flush has failed in this generation. Further changes then
+            have to go directly to LMDB, because the kernel may have dropped what it could not
+            write.
     """
 
     def __init__(self, directory: Path, name: str = JOURNAL, *, flushes_name: bool = True) -> None:
-        """Open or create the journal. Without `flushes_name`, only `resize` fsyncs the directory.
+        """Open or create the journal file `name` in `directory`.
+
+        If `flushes_name` is False, the directory is not fsynced until `resize`.
 
         Raises:
-            StoreError: it cannot be opened.
+            StoreError: the file cannot be opened.
         """
         self._path = directory / name
         self._generation = b""
+        """The id with which new entries begin; empty while the journal is not in use."""
         self._number = self._end = 0
         self._room_bytes = JOURNAL_BYTES_MAX
+        """The space for entries; the end mark is at this offset."""
         self.has_failed = False
         try:
             flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
@@ -93,17 +108,21 @@ class Journal:
             raise StoreError(f"{self._path}: {error.strerror}") from error
 
     def resize(self, room_bytes: int) -> bool:
-        """Resize a journal that the tables on disk no longer need; see `mark_end`."""
+        """Set the space for entries, and write the end mark; return whether that has succeeded.
+
+        Call this only when LMDB no longer needs the entries in this file.
+        """
         self._room_bytes = room_bytes
         try:
             os.ftruncate(self._descriptor, room_bytes)
             flush_names(self._path.parent)
+            # A file without links has been deleted, so the next start would not find it.
             return os.fstat(self._descriptor).st_nlink > 0 and self.mark_end()
         except OSError:
             return False
 
     def clear(self) -> None:
-        """Free the space of a journal that the tables on disk no longer need."""
+        """Truncate the file to free its space, once LMDB no longer needs its entries."""
         with suppress(OSError):
             os.ftruncate(self._descriptor, 0)
 
@@ -113,7 +132,8 @@ class Journal:
             if not self._is_marked():
                 os.pwrite(self._descriptor, _END_MARK, self._room_bytes)
             os.fdatasync(self._descriptor)
-            # Reading the file has cached it in large pieces, which a write would dirty as a whole.
+            # Reading the file has cached it in large chunks, and a small write would make a whole
+            # chunk dirty. So drop the cache, and prefetch only the part that is written next.
             os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             os.posix_fadvise(self._descriptor, 0, _AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
         except OSError:
@@ -124,15 +144,15 @@ class Journal:
         return os.pread(self._descriptor, len(_END_MARK), self._room_bytes) == _END_MARK
 
     def begin(self, generation: bytes) -> None:
-        """Start a generation with the next group, because the tables have all groups so far."""
+        """Start `generation` at the beginning of the file, because LMDB has all entries so far."""
         self._generation = generation
         self._number = 0
         self._end = 0
         self.has_failed = False
 
-    def has_room(self, group_bytes: int) -> bool:
-        """Return whether a group fits into the journal, and a generation has been started."""
-        end = self._end + _BEFORE + group_bytes
+    def has_room(self, payload_bytes: int) -> bool:
+        """Return whether the journal is writable, and has space for a payload of this size."""
+        end = self._end + _BEFORE + payload_bytes
         return self.is_writable and end <= self._room_bytes
 
     @property
@@ -146,18 +166,22 @@ class Journal:
         return self._end / max(1, self._room_bytes)
 
     def append(self, group: bytes) -> OSError | None:
-        """Write `group` to the disk; return the error if that has failed."""
+        """Append an entry and flush it to the disk; return the error, or None on success."""
         return self.write(group, is_durable=True)
 
     def write(self, group: bytes, *, is_durable: bool = False) -> OSError | None:
-        """Write `group` so that it survives the process; return the error if that has failed."""
-        head = _HEAD.pack(self._generation, self._number, len(group))
-        whole = head + _CHECK.pack(zlib.crc32(group, zlib.crc32(head))) + group
+        """Append an entry; return the error, or None on success.
+
+        The entry survives a crash of the process. With `is_durable` it is flushed, and so also
+        survives a power cut.
+        """
+        header = _HEAD.pack(self._generation, self._number, len(group))
+        remaining = header + _CHECK.pack(zlib.crc32(group, zlib.crc32(header))) + group
         try:
-            while whole:
-                written = os.pwrite(self._descriptor, whole, self._end)
+            while remaining:
+                written = os.pwrite(self._descriptor, remaining, self._end)
                 self._end += written
-                whole = whole[written:]
+                remaining = remaining[written:]
             if is_durable:
                 os.fdatasync(self._descriptor)
         except OSError as error:
@@ -167,7 +191,7 @@ class Journal:
         return None
 
     def flush(self) -> None:
-        """Flush all groups so far.
+        """Flush all entries so far to the disk.
 
         Raises:
             StoreError: the disk fails, or somebody has removed or emptied the file.
@@ -190,7 +214,7 @@ class Journal:
 
 
 class JournalTail:
-    """Reads the groups that another process writes, until `close`."""
+    """Follows the journal that another process is writing, like `tail -f`, until `close`."""
 
     def __init__(self, directory: Path) -> None:
         """Open the journal in `directory`; if there is none, only `read` fails."""
@@ -199,34 +223,37 @@ class JournalTail:
         self._descriptors: dict[str, int] = {}
         for name in JOURNALS:
             with suppress(FileNotFoundError):
-                opened = os.open(directory / name, os.O_RDONLY | os.O_CLOEXEC)
-                os.posix_fadvise(opened, 0, 0, os.POSIX_FADV_RANDOM)  # See `mark_end`.
-                self._descriptors[name] = opened
+                descriptor = os.open(directory / name, os.O_RDONLY | os.O_CLOEXEC)
+                # Turn read-ahead off: it caches large chunks, which the writer would make dirty.
+                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+                self._descriptors[name] = descriptor
 
     def begin(self, generation: bytes) -> None:
-        """Continue with the first group of `generation`."""
+        """Continue with the first entry of `generation`."""
         self.generation = generation
         self._end = 0
 
     def read(self) -> Iterator[bytes]:
-        """Yield the groups that were completed since the last call; may raise OSError."""
+        """Yield the payloads of the entries completed since the last call; may raise OSError."""
         generation = self.generation
-        size_bytes = _PAGE_BYTES
+        read_bytes = _PAGE_BYTES
         descriptor = self._descriptors.get(file_of(generation), -1)
-        while generation:
-            content = os.pread(descriptor, size_bytes, self._end)
-            start = 0
-            while content.startswith(generation, start) and (found := _group_at(content, start)):
-                yield found[1]
-                start += _BEFORE + len(found[1])
-            self._end += start
-            following = content[start : start + GENERATION_BYTES]
-            if len(content) < size_bytes or not generation.startswith(following):
+        while generation:  # An empty generation means that the store has no journal.
+            content = os.pread(descriptor, read_bytes, self._end)
+            offset = 0
+            while content.startswith(generation, offset) and (entry := _group_at(content, offset)):
+                yield entry[1]
+                offset += _BEFORE + len(entry[1])
+            self._end += offset
+
+            # Stop at the end of the file, or if the next bytes cannot begin another entry.
+            next_bytes = content[offset : offset + GENERATION_BYTES]
+            if len(content) < read_bytes or not generation.startswith(next_bytes):
                 return
-            if not start:
-                if _BEFORE + _HEAD.unpack_from(content)[2] <= size_bytes:
-                    return  # The group is being written.
-                size_bytes *= 4
+            if not offset:  # An entry begins here, but it was not read completely.
+                if _BEFORE + _HEAD.unpack_from(content)[2] <= read_bytes:
+                    return  # It fits into what was read, so it is still being written.
+                read_bytes *= 4
 
     def close(self) -> None:
         """Close the files; closing twice does no harm."""
@@ -235,7 +262,7 @@ class JournalTail:
 
 
 def check_end(directory: Path, name: str = JOURNAL, *, contents: str) -> None:
-    """Check a journal whose end was marked.
+    """Check that a journal file still ends with the mark that `Journal.mark_end` has written.
 
     Raises:
         UnusableStoreError: the mark is gone, so confirmed commits may be gone too.
@@ -255,50 +282,58 @@ def check_end(directory: Path, name: str = JOURNAL, *, contents: str) -> None:
 def groups_in(
     directory: Path, generation: bytes, *, contents: str, ends_at_gap: bool = False
 ) -> Iterator[bytes]:
-    """Yield the groups of `generation` in the journal of a store, in their order.
+    """Yield the payloads of the entries of `generation` in a store's journal, in order.
 
-    `contents` says what the store holds, for messages. With `ends_at_gap`, a missing group ends the
-    reading without an error: a power cut may lose any of the groups that were not flushed yet.
+    Args:
+        contents: what the store holds ("pins" or "values"), for error messages.
+        ends_at_gap: whether a missing entry ends the reading without an error. Set it if entries
+            were not flushed one by one, because a power cut may lose any unflushed entry.
 
     Raises:
-        UnusableStoreError: a group is damaged that is not the last one.
+        UnusableStoreError: an entry other than the last one is damaged.
         StoreError: the file cannot be read.
     """
-    for expected, (number, group) in enumerate(numbered_groups(directory, generation)):
+    for expected, (number, payload) in enumerate(numbered_groups(directory, generation)):
         if number != expected:
             if ends_at_gap:
                 return
             raise gap_before(number, directory, contents=contents)
-        yield group
+        yield payload
 
 
 def gap_before(number: int, directory: Path, *, contents: str) -> UnusableStoreError:
-    """Return the error for a journal that has lost a flushed group."""
+    """Return the error for a journal that has lost a flushed entry before the entry `number`."""
     reason = f"group {number + 1} of its journal follows a damaged one"
     return damaged(directory, reason, contents=contents)
 
 
 def numbered_groups(directory: Path, generation: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the intact groups of `generation` with their numbers; may raise StoreError."""
+    """Yield (sequence number, payload) of each intact entry of `generation`.
+
+    Raises:
+        StoreError: the file cannot be read.
+    """
     content = read_private(directory / file_of(generation)) or b""
-    start = 0
+    offset = 0
     if not content.startswith(generation) and _group_at(content, 0):
-        return  # The journal belongs to other tables.
-    while (start := content.find(generation, start)) >= 0:
-        if (found := _group_at(content, start)) is None:
-            start += 1  # Its length may be damaged too, so the next group is searched for.
+        return  # The file begins with an intact entry of another generation.
+    while (offset := content.find(generation, offset)) >= 0:
+        if (entry := _group_at(content, offset)) is None:
+            offset += 1  # The entry is damaged, and its length may be too, so search for the next.
             continue
-        yield found
-        start += _BEFORE + len(found[1])
+        yield entry
+        offset += _BEFORE + len(entry[1])
 
 
 def _group_at(content: bytes, start: int) -> tuple[int, bytes] | None:
-    """Return the number and the bytes of the group that begins at `start`, if it is intact."""
+    """Return (sequence number, payload) of the entry at `start`; None unless it is intact."""
     if start + _BEFORE > len(content):
         return None
-    head = content[start : start + _HEAD.size]
-    _, number, group_bytes = _HEAD.unpack(head)
-    (check,) = _CHECK.unpack_from(content, start + _HEAD.size)
-    group = content[start + _BEFORE : start + _BEFORE + group_bytes]
-    is_intact = len(group) == group_bytes and zlib.crc32(group, zlib.crc32(head)) == check
-    return (number, group) if is_intact else None
+    header = content[start : start + _HEAD.size]
+    _, number, payload_bytes = _HEAD.unpack(header)
+    (checksum,) = _CHECK.unpack_from(content, start + _HEAD.size)
+    payload = content[start + _BEFORE : start + _BEFORE + payload_bytes]
+    is_intact = (
+        len(payload) == payload_bytes and zlib.crc32(payload, zlib.crc32(header)) == checksum
+    )
+    return (number, payload) if is_intact else None

@@ -1,11 +1,12 @@
-"""Places LMDB's table of readers, the file `lock.mdb`, where writing to it cannot fail.
+"""Puts LMDB's reader table, the file `lock.mdb`, into shared memory, where writes cannot fail.
 
-LMDB writes to this file through a memory map. If the file system has no room for a page, the kernel
-ends the process with SIGBUS. That happens on a full disk that takes new room for each write (btrfs,
-thin volumes, network disks), and on one that became read-only after an error. So the file next to
-the store is a link to a file in memory, all of whose pages are allocated at the start. Everybody
-who opens the store follows the link, including LMDB's tools. If there is no such memory, the file
-stays on the disk.
+LMDB writes to this file through a memory map. If the file system has no space for a page, the
+kernel kills the process with SIGBUS. That happens on a full disk that needs new space for each
+write (btrfs, thin volumes, network disks), and on one that became read-only after an error.
+
+So `lock.mdb` is a symbolic link to a file in /dev/shm, all of whose pages are allocated at the
+start. Every program that opens the store follows the link, including LMDB's tools. Without usable
+shared memory, the file stays on the disk.
 """
 
 import contextlib
@@ -21,31 +22,41 @@ from meshlb.files.memory_files import SHARED_MEMORY
 from meshlb.store.integrity import LOCK
 
 SETTLED_S: Final = 60.0
-"""The age from which an unlocked reader table is abandoned: its process would have locked it."""
+"""The age from which an unlocked reader table is considered abandoned.
+
+A live process would have locked its table by then.
+"""
 
 _NAMES: Final = "meshlb-readers-"
 
 READERS_MAX: Final = 1_024
-"""The processes and threads that can read at the same time; each worker is one. Beyond that,
-look-ups fail. The places of dead processes are freed."""
+"""The most processes and threads that can read at the same time; each worker counts as one.
+
+With more, look-ups fail. The slots of dead processes are freed.
+"""
 
 _READER_BYTES: Final = 64
 _TABLE_BYTES: Final = (READERS_MAX + 64) * _READER_BYTES
 """One cache line of the processor for each reader, and some for the header of the table."""
 
 _own: Final[set[Path]] = set()
-"""The tables of this process. Closing any descriptor of one would release LMDB's lock on it."""
+"""The reader tables that this process uses.
+
+`_sweep` must not open them, because closing any descriptor of a file releases the process's POSIX
+locks on it, and so LMDB's.
+"""
 
 _log = structlog.get_logger(__name__)
 
 
 def prepare(directory: Path) -> None:
-    """Create an empty table of readers for a store that this process has locked."""
+    """Create an empty reader table for the store in `directory`, which this process has locked."""
     link = directory / LOCK
     try:
-        _link(link, place := _make(link, _prefix(directory)))
-        _own.add(place)
-    except (OSError, AttributeError) as error:
+        table_path = _make(link, _prefix(directory))
+        _link(link, table_path)
+        _own.add(table_path)
+    except (OSError, AttributeError) as error:  # Some systems have no `os.posix_fallocate`.
         _log.info(
             "cannot keep a store's LMDB lock file in memory: using the disk", reason=str(error)
         )
@@ -56,7 +67,7 @@ def prepare(directory: Path) -> None:
 
 
 def number(directory: Path) -> int:
-    """Return a number that identifies the table of the store in `directory`; 0 if there is none."""
+    """Return the inode number of the reader table of the store in `directory`; 0 if it has none."""
     try:
         return (directory / LOCK).stat().st_ino
     except OSError:
@@ -64,70 +75,78 @@ def number(directory: Path) -> int:
 
 
 def discard(directory: Path) -> None:
-    """Remove the table of readers, because nobody uses the store any longer.
+    """Remove the reader table from shared memory, because the store is no longer in use.
 
-    The link stays, because a full disk might have no room for a new one.
+    The link stays, because a full disk might have no space for a new one.
     """
     with contextlib.suppress(OSError):
-        place = Path(os.readlink(directory / LOCK))
-        if place.name.startswith(_prefix(directory)):
-            _own.discard(place)
-            place.unlink()
+        table_path = Path(os.readlink(directory / LOCK))
+        if table_path.name.startswith(_prefix(directory)):
+            _own.discard(table_path)
+            table_path.unlink()
 
 
 def _prefix(directory: Path) -> str:
-    """Return the name prefix of this directory's reader tables; a copied directory has another."""
-    about = directory.stat()
-    return f"{_NAMES}{about.st_dev:x}-{about.st_ino:x}-"
+    """Return the prefix of the file names of this directory's reader tables.
+
+    It contains the directory's device and inode, so a copy of the directory gets another prefix.
+    """
+    stat = directory.stat()
+    return f"{_NAMES}{stat.st_dev:x}-{stat.st_ino:x}-"
 
 
 def _make(link: Path, prefix: str) -> Path:
-    """Create a table, if possible under the name to which the link leads already."""
+    """Create a reader table in shared memory, and return its path.
+
+    If possible it gets the path to which `link` already points, so that the link can stay.
+    """
     with contextlib.suppress(OSError):
-        place = Path(os.readlink(link))
-        if place.parent == SHARED_MEMORY and place.name.startswith(prefix):
+        table_path = Path(os.readlink(link))
+        if table_path.parent == SHARED_MEMORY and table_path.name.startswith(prefix):
             with contextlib.suppress(FileNotFoundError):
-                place.unlink()
-            return _allocate(place, os.O_CREAT | os.O_EXCL)
+                table_path.unlink()
+            return _allocate(table_path, os.O_CREAT | os.O_EXCL)
     _sweep()
     return _allocate(SHARED_MEMORY / (prefix + secrets.token_hex(8)), os.O_CREAT | os.O_EXCL)
 
 
 def _sweep() -> None:
-    """Remove the tables of nodes that were killed.
+    """Remove the reader tables that killed nodes have left in shared memory.
 
-    A table in use has LMDB's lock. Testing the lock of a new table could make its store look
-    damaged, so only old ones are tested. Age is measured against the folder's ctime, not this
-    process's clock.
+    LMDB holds a lock on a table that is in use, so a table that can be locked is abandoned. But
+    trying to lock a new table could make its store look damaged, so only old ones are tried. Their
+    age is measured against the folder's ctime, not this process's clock.
     """
-    for place in set(SHARED_MEMORY.glob(f"{_NAMES}*")) - _own:
-        with contextlib.suppress(OSError), place.open("r+b") as file:
+    for table_path in set(SHARED_MEMORY.glob(f"{_NAMES}*")) - _own:
+        with contextlib.suppress(OSError), table_path.open("r+b") as file:
             if SHARED_MEMORY.stat().st_ctime - os.fstat(file.fileno()).st_ctime >= SETTLED_S:
-                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                place.unlink()
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # This raises if it is in use.
+                table_path.unlink()
 
 
-def _allocate(place: Path, flags: int) -> Path:
-    descriptor = os.open(place, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC | flags, 0o600)
+def _allocate(table_path: Path, flags: int) -> Path:
+    """Open `table_path` with the additional `flags`, allocate all its pages, and return it."""
+    descriptor = os.open(table_path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC | flags, 0o600)
     try:
         os.posix_fallocate(descriptor, 0, _TABLE_BYTES)
     except BaseException:
-        if flags & os.O_EXCL:
-            place.unlink()
+        if flags & os.O_EXCL:  # This call has created the file.
+            table_path.unlink()
         raise
     finally:
         os.close(descriptor)
-    return place
+    return table_path
 
 
-def _link(link: Path, place: Path) -> None:
-    if link.is_symlink() and os.readlink(link) == str(place):
+def _link(link: Path, table_path: Path) -> None:
+    """Atomically point `link` to `table_path`; if that fails, remove the table and raise."""
+    if link.is_symlink() and os.readlink(link) == str(table_path):
         return
-    draft = link.with_name(f"{LOCK}.new")
+    temporary_link = link.with_name(f"{LOCK}.new")
     try:
-        draft.unlink(missing_ok=True)
-        draft.symlink_to(place)
-        draft.replace(link)
+        temporary_link.unlink(missing_ok=True)
+        temporary_link.symlink_to(table_path)
+        temporary_link.replace(link)
     except OSError:
-        place.unlink()
+        table_path.unlink()
         raise

@@ -1,11 +1,16 @@
-"""Moves whole tables between nodes, in runs of thousands of packed records.
+"""Packs and unpacks the batches in which a node copies its whole stick table to a peer.
 
-`cut` makes a run of stored records, and `RunTranslator` turns the runs of a peer into stored
-records. A packed record is a key and a value of `meshlb.store.pins.packing`, without the pin's
-*end* (the time beyond which no use extends it). Few pins have an end; those are sent separately.
+Such a batch is called a run (`TableRun`), and has thousands of consecutive records. On the sender,
+`cut` makes a run from stored records. On the receiver, `RunTranslator` turns runs into stored
+records again, with the receiver's clock and its own numbers for the names of pools, backends and
+nodes.
 
-Everything that a peer sends is checked before it is stored: sizes, flags, numbers of names and
-lifetimes here, and the order of the keys where the records are stored.
+A record in a run is a key and a value in the format of `meshlb.store.pins.packing`, but without the
+pin's `max_age` deadline. Few pins have such a deadline, so the deadlines are sent separately, in
+the field `ends`.
+
+Everything that a peer sends is checked before it is stored. This module checks sizes, flags, name
+numbers and lifetimes; `IncomingTable` checks the order of the keys.
 
 Spec: protocol/spec/replication.md, "Copies".
 """
@@ -39,142 +44,169 @@ from meshlb.wire.messages import PackedEnds, PackedPins, TableRun
 from meshlb.wire.schema import is_node_name
 
 SHIFT_MS_MIN: Final = 50
-"""Smaller differences between two clocks are ignored, because they may be the time of delivery."""
+"""The smallest difference between two clocks that is corrected; less may be network delay."""
 
 LIFETIME_MS_MAX: Final = round(LIFETIME_S_MAX * MS_PER_S)
-"""The longest lifetime of a record from a peer that works correctly."""
+"""The longest lifetime that a correct peer gives a record."""
 
 _EXPIRY_HIGH_BITS: Final = 32
 """How many low bits of an expiry the lifetime check ignores: a record may live 50 days longer."""
 
 _VALUE = struct.Struct("<H6sQ4sHB")
-"""The bytes of `packing.VALUE`, split only where a copy changes something."""
+"""A stored value: claimer, stamp, expiry << 16 | pool, epoch, backend and flags.
+
+These are the bytes of `packing.VALUE`, but stamp and epoch stay undecoded, because a copy does not
+change them. The claimer is the node that asked for the pin.
+"""
 _RECORD = struct.Struct(f"<{SESSION_KEY_BYTES}sH6sQ4sHB")
+"""A key, followed by the fields of `_VALUE`."""
 _STORED = struct.Struct(f"{SESSION_KEY_BYTES}s{VALUE_BYTES}s")
 _KIND = struct.Struct(f"<{SESSION_KEY_BYTES}xH6xH4xH4xHB")
-"""The claimer, the pool, the high bits of the expiry, the backend and the flags."""
+"""The fields that many records share: claimer, pool, high bits of the expiry, backend and flags."""
 _NUMBERS = struct.Struct(f"<{SESSION_KEY_BYTES}xH6xH10xHx")
+"""The name numbers of a record: claimer, pool and backend."""
 _AROUND_NUMBERS = struct.Struct(f"<{SESSION_KEY_BYTES}sH6sH10sHB")
+"""A whole record, split so that its three name numbers can be replaced."""
 _END = struct.Struct(f"<H{END_BYTES}s")
+"""An entry of `ends`: the index of a record in its run, and the record's `max_age` deadline."""
 
 assert _RECORD.size == PACKED_PIN_BYTES
 
 Stored = tuple[bytes, bytes]
-"""A key and a value, as a store has them."""
+"""A session key and its packed pin, as LMDB stores them."""
 
 
 def summed_up(
     records: Iterable[Stored], names: NameNumbers, checksums: Sequence[int] = ()
 ) -> list[int]:
-    """Return the checksums of all buckets after adding these records to `checksums`."""
-    total = list(checksums) or [0] * BUCKETS
+    """Return the checksums of all buckets (key ranges), after adding `records` to `checksums`."""
+    result = list(checksums) or [0] * BUCKETS
     for key, value in records:
         with contextlib.suppress(struct.error, IndexError):  # Damaged records are left out.
             pin_key = SessionKey(key)
-            total[bucket_of(pin_key)] ^= record_hash(pin_key, unpack(value, names))
-    return total
+            result[bucket_of(pin_key)] ^= record_hash(pin_key, unpack(value, names))
+    return result
 
 
 @dataclass(frozen=True, slots=True)
 class PackedRun:
-    """A part of a table, from one key to another."""
+    """Consecutive records of a table, packed to be sent to a peer."""
 
     records: PackedPins
     ends: PackedEnds
+    """The `max_age` deadlines of those records that have one."""
     upto: SessionKey | None
-    """The last key; None if the table ends here."""
+    """The last key in this run; None if the table ends here."""
     buckets_upto: int | None
     """The number of buckets that are complete after this run; None if it ends inside a bucket."""
 
 
 def cut(stored: list[Stored], *, is_end: bool) -> PackedRun:
-    """Return a run of these records, without the last ones if they leave a bucket unfinished.
+    """Pack `stored` into a run that ends with a complete bucket (key range), if possible.
 
     Args:
-        stored: the records, in ascending order of keys.
-        is_end: whether the table ends with them.
+        stored: the records, in ascending order of keys. Those of the last bucket, which may be
+            incomplete, are deleted from this list and left to the next run.
+        is_end: whether the table ends with these records, so that all buckets are complete.
     """
     buckets_upto: int | None = BUCKETS
     if not is_end:
         buckets_upto = bucket_of(SessionKey(stored[-1][0]))
-        first_of_bucket, _ = bucket_range(buckets_upto)
-        whole = bisect_left(stored, first_of_bucket, key=itemgetter(0))
-        if whole:
-            del stored[whole:]
-        else:
+        first_key_of_bucket, _ = bucket_range(buckets_upto)
+        last_bucket_start = bisect_left(stored, first_key_of_bucket, key=itemgetter(0))
+        if last_bucket_start:
+            del stored[last_bucket_start:]
+        else:  # All records are in one bucket, so the run has to end inside it.
             buckets_upto = None
     upto = None if is_end else SessionKey(stored[-1][0])
+
     records = b"".join(chain.from_iterable(stored))
     ends = b""
-    if len(records) != PACKED_PIN_BYTES * len(stored):
+    if len(records) != PACKED_PIN_BYTES * len(stored):  # A record has a deadline, or is damaged.
         records, ends = _without_ends(stored)
     return PackedRun(PackedPins(records), PackedEnds(ends), upto, buckets_upto)
 
 
 def _without_ends(stored: list[Stored]) -> tuple[bytes, bytes]:
-    """Return the records without their ends, and the ends; damaged records are left out."""
+    """Return the records without their deadlines, and the deadlines; skip damaged records."""
     records: list[bytes] = []
-    ends: list[bytes] = []
+    deadlines: list[bytes] = []
     for key, value in stored:
         if is_whole(value):
             if len(value) > VALUE_BYTES:
-                ends.append(_END.pack(len(records), value[VALUE_BYTES:]))
+                deadlines.append(_END.pack(len(records), value[VALUE_BYTES:]))
             records.append(key + value[:VALUE_BYTES])
-    return b"".join(records), b"".join(ends)
+    return b"".join(records), b"".join(deadlines)
 
 
 def renumbered(records: PackedPins, *, old: NameNumbers, new: NameNumbers) -> PackedPins:
-    """Return `records` with the numbers of `new`, which gets the names that it lacks.
+    """Return `records` with their name numbers translated from those of `old` to those of `new`.
+
+    Names that `new` lacks are added to it.
 
     Raises:
         StoreError: all numbers of `new` are taken, or a record is damaged.
     """
-    used = set(chain.from_iterable(set(_NUMBERS.iter_unpack(records)))) - {TOMBSTONE}
+    used_numbers = set(chain.from_iterable(set(_NUMBERS.iter_unpack(records)))) - {TOMBSTONE}
     try:
-        to = {number: new.numbers[old[number]] for number in sorted(used)}
+        new_number = {number: new.numbers[old[number]] for number in sorted(used_numbers)}
     except IndexError as error:
         raise StoreError("a stored pin refers to a name that does not exist") from error
-    if all(to[number] == number for number in used):
+    if all(new_number[number] == number for number in used_numbers):
         return records
-    to[TOMBSTONE] = TOMBSTONE
+
+    new_number[TOMBSTONE] = TOMBSTONE
     pack = _AROUND_NUMBERS.pack
     parts = _AROUND_NUMBERS.iter_unpack(records)
     return PackedPins(
         b"".join(
-            pack(key, to[claimer], stamp, to[pool], middle, to[backend], flags)
+            pack(
+                key,
+                new_number[claimer],
+                stamp,
+                new_number[pool],
+                middle,
+                new_number[backend],
+                flags,
+            )
             for key, claimer, stamp, pool, middle, backend, flags in parts
         )
     )
 
 
 class RunTranslator:
-    """Checks the runs of one copy, and translates them to the names and the clock of this node.
+    """Checks the runs of one table copy, and translates them to this node's name numbers and clock.
 
     Attributes:
-        counts: the live pins received, by the numbers of pool and backend, without tombstones and
-            retired pins.
-        checksums: the checksums of all buckets, with the records received.
+        counts: the number of pins received, by the name numbers of pool and backend. Tombstones
+            and pins that are flagged as expired are left out.
+        checksums: the checksums of all buckets (key ranges), for the records received so far.
     """
 
     def __init__(self, names: NameNumbers) -> None:
-        """Translate to `names`, the names of this node."""
+        """Translate to `names`, the name numbers of this node."""
         self._names = names
         self._sent_names: list[str] = []
-        """The sender's names. Only those that records use get numbers here, because releases up to
-        0.4.1 send every name that they have ever seen."""
+        """The sender's names, in the order of its numbers.
+
+        Only those that records use get numbers on this node, because releases up to 0.4.1 send
+        every name that they have ever seen.
+        """
         self._claims: list[bool] = []
         """For each of the sender's names, whether it is a valid node name."""
         self._shift_ms: int | None = None
-        """How far this node's clock is ahead of the sender's."""
+        """How far this node's clock is ahead of the sender's; None before the first run."""
         self.counts: Counter[tuple[int, int]] = Counter()
         self.checksums = [0] * BUCKETS
         self._checksums_received = 0
-        """How many of these checksums the sender has sent."""
+        """The number of buckets, from the first, whose checksums the sender has sent."""
         self._computes_checksums = False
         """Whether this node computes the checksums, because the sender has left out a bucket."""
 
     def translate(self, run: TableRun, now: float) -> list[Stored]:
-        """Return the records of a run as this node stores them; `now` is table time.
+        """Return the records of a run as this node stores them.
+
+        `now` is table time, the clock by which this node's pins expire.
 
         Raises:
             WireError: a part of the run violates the specification.
@@ -182,11 +214,13 @@ class RunTranslator:
         for name in run.names:
             self._sent_names.append(name)
             self._claims.append(is_node_name(name))
-        # The difference includes the time of delivery, so the smallest one is the most exact.
+
+        # The difference includes the network delay, so the smallest one is the most exact.
         shift_ms = round(now * MS_PER_S) - run.now_ms
         if self._shift_ms is None or shift_ms < self._shift_ms:
             self._shift_ms = shift_ms
         shift_ms = 0 if abs(self._shift_ms) < SHIFT_MS_MIN else self._shift_ms
+
         try:
             stored, counts = self._translated(run, shift_ms)
             _put_ends(stored, run.ends, shift_ms)
@@ -201,65 +235,93 @@ class RunTranslator:
     def _add_checksums(self, received: Sequence[int], stored: list[Stored]) -> None:
         """Use the received checksums for the buckets that end in a run, and compute the rest."""
         if not self._computes_checksums:
-            first = self._checksums_received
+            first_bucket = self._checksums_received
             self._checksums_received = self._checksums_received + len(received)
             if self._checksums_received > BUCKETS:
                 raise WireError("received more sums than there are buckets")
-            self.checksums[first : self._checksums_received] = received
+            self.checksums[first_bucket : self._checksums_received] = received
+            # If this run has records beyond the buckets with checksums, the sender has stopped
+            # sending checksums, and sends none for later buckets either.
             self._computes_checksums = (
                 bool(stored) and bucket_of(SessionKey(stored[-1][0])) >= self._checksums_received
             )
         if self._computes_checksums:
-            rest = [
-                each
-                for each in stored
-                if bucket_of(SessionKey(each[0])) >= self._checksums_received
+            without_checksum = [
+                record
+                for record in stored
+                if bucket_of(SessionKey(record[0])) >= self._checksums_received
             ]
-            self.checksums = summed_up(rest, self._names, self.checksums)
+            self.checksums = summed_up(without_checksum, self._names, self.checksums)
 
     def _translated(
         self, run: TableRun, shift_ms: int
     ) -> tuple[list[Stored], Counter[tuple[int, int]]]:
-        """Translate a run's records; check and count each distinct `_KIND` once, as few exist."""
-        latest = run.now_ms + LIFETIME_MS_MAX >> _EXPIRY_HIGH_BITS
-        ours = {TOMBSTONE: TOMBSTONE}
+        """Check and translate the records of a run, and move their expiries by `shift_ms`.
+
+        Returns:
+            The records, and how many pins they add to `counts`.
+        """
+        expiry_high_max = (run.now_ms + LIFETIME_MS_MAX) >> _EXPIRY_HIGH_BITS
+        our_number = {TOMBSTONE: TOMBSTONE}  # This node's name number for each of the sender's.
         counts: Counter[tuple[int, int]] = Counter()
-        kinds = Counter(_KIND.iter_unpack(run.records))
-        used = {each for claimer, pool, _, backend, _ in kinds for each in (claimer, pool, backend)}
-        for number in sorted(used - {TOMBSTONE}):
-            ours[number] = self._names.numbers[self._sent_names[number]]
-        for (claimer, pool, expiry_high, backend, flags), count in kinds.items():
+
+        # The fields to check have few distinct combinations, so each is checked only once.
+        combinations = Counter(_KIND.iter_unpack(run.records))
+        used_numbers = {
+            name_number
+            for claimer, pool, _, backend, _ in combinations
+            for name_number in (claimer, pool, backend)
+        }
+        for number in sorted(used_numbers - {TOMBSTONE}):
+            our_number[number] = self._names.numbers[self._sent_names[number]]
+        for (claimer, pool, expiry_high, backend, flags), count in combinations.items():
             if not self._claims[claimer]:
                 raise WireError("a packed record was claimed by something that is not a node")
             if flags not in FLAGS:
                 raise WireError("a packed record has unknown flags")
-            if expiry_high > latest:
+            if expiry_high > expiry_high_max:
                 raise WireError("a packed record lives longer than allowed")
             if TOMBSTONE in (claimer, pool):
                 raise WireError("a packed record refers to a name that was not sent")
-            if backend != TOMBSTONE and flags < RETIRED:
-                counts[ours[pool], ours[backend]] += count
-        if not shift_ms and all(ours[number] == number for number in ours):
-            # A new node has the same names as the sender.
+            if backend != TOMBSTONE and flags < RETIRED:  # The flag for expired is the highest bit.
+                counts[our_number[pool], our_number[backend]] += count
+
+        if not shift_ms and all(our_number[number] == number for number in our_number):
+            # Nothing has to change. That is usual for a new node, which takes the sender's names.
             return list(_STORED.iter_unpack(run.records)), counts
+
         pack = _VALUE.pack
-        later = {number: (shift_ms << 16) + ours[number] - number for number in ours}
+        # The pool's number is in the low 16 bits of the expiry field. So one addition per record
+        # both moves the expiry and renumbers the pool.
+        delta_by_pool = {
+            number: (shift_ms << 16) + our_number[number] - number for number in our_number
+        }
         stored = [
             (
                 key,
-                pack(ours[claimer], stamp, expiry + later[expiry & 0xFFFF], epoch, ours[to], flags),
+                pack(
+                    our_number[claimer],
+                    stamp,
+                    expiry + delta_by_pool[expiry & 0xFFFF],
+                    epoch,
+                    our_number[backend_number],
+                    flags,
+                ),
             )
-            for key, claimer, stamp, expiry, epoch, to, flags in _RECORD.iter_unpack(run.records)
+            for key, claimer, stamp, expiry, epoch, backend_number, flags in _RECORD.iter_unpack(
+                run.records
+            )
         ]
         return stored, counts
 
 
 def _put_ends(stored: list[Stored], ends: bytes, shift_ms: int) -> None:
-    before = -1
-    for place, end in _END.iter_unpack(ends):
-        if not before < place < len(stored):
+    """Append each deadline in `ends`, moved by `shift_ms`, to its record in `stored`."""
+    previous_index = -1
+    for index, deadline in _END.iter_unpack(ends):
+        if not previous_index < index < len(stored):
             raise WireError("received an end for a packed record that does not exist")
-        before = place
-        end_ms = int.from_bytes(end, "little") + shift_ms
-        key, value = stored[place]
-        stored[place] = (key, value + end_ms.to_bytes(END_BYTES, "little"))
+        previous_index = index
+        deadline_ms = int.from_bytes(deadline, "little") + shift_ms
+        key, value = stored[index]
+        stored[index] = (key, value + deadline_ms.to_bytes(END_BYTES, "little"))

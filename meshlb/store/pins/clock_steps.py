@@ -1,9 +1,10 @@
 """Keeps the remaining lifetimes of stored pins across a restart if the wall clock has jumped.
 
-Pins expire by *table time*, which starts from the wall clock and then ignores its *steps* (jumps).
-If NTP sets the clock an hour ahead, the next process would expire all pins an hour early. So the
-offset is saved in a *note*, and the next start shifts the stored times; also if it boots with a
-clock that is behind. The *last contact* is when the node was last in the majority.
+Pins (stick-table entries) expire by table time, a clock that starts from the wall clock and then
+ignores its steps (jumps). If NTP sets the wall clock an hour ahead, the next process would expire
+all pins an hour early. So the offset between the two clocks is saved in the store's metadata, and
+the next start shifts the stored times. It also does so if the machine boots with a clock that is
+behind.
 """
 
 import struct
@@ -14,35 +15,40 @@ from meshlb.core.clock.restart import DRIFT_MS, resumed_ms
 from meshlb.store.pins.packing import is_whole, postponed
 
 CONTACT_KEY: Final = b"contact"
+"""The metadata key of the last contact: the table time when the node was last in the majority."""
 STEP_KEY: Final = b"step"
+"""The metadata key of the offset record, `_STEP`."""
 _STEP: Final = struct.Struct("<qqq")
-"""The last contact, table time, and how far that is ahead of the wall clock; all in milliseconds.
+"""The offset record: the last contact, table time, and how far that is ahead of the wall clock.
 
-A release up to 0.3.1 changes the contact but not this note, which makes the note invalid.
+All are in milliseconds. The record is valid only while its last contact equals that under
+`CONTACT_KEY`, because releases up to 0.3.1 change the last contact without updating this record.
 """
 
 
-def _contact_ms(notes: Mapping[bytes, bytes]) -> int:
-    return int.from_bytes(notes[CONTACT_KEY], "little")
+def _contact_ms(metadata: Mapping[bytes, bytes]) -> int:
+    return int.from_bytes(metadata[CONTACT_KEY], "little")
 
 
-def note(notes: Mapping[bytes, bytes], *, now_ms: int, offset_ms: int) -> bytes:
-    """Pack the offset of table time from the wall clock; it is valid until the next contact."""
-    return _STEP.pack(_contact_ms(notes), now_ms, offset_ms)
+def note(metadata: Mapping[bytes, bytes], *, now_ms: int, offset_ms: int) -> bytes:
+    """Return the offset record to save; it is valid until the last contact changes."""
+    return _STEP.pack(_contact_ms(metadata), now_ms, offset_ms)
 
 
-def step_ms(notes: Mapping[bytes, bytes], wall_ms: int) -> int:
+def step_ms(metadata: Mapping[bytes, bytes], wall_ms: int) -> int:
     """Return by how much stored times have to move for a table time that starts at `wall_ms`."""
-    contact_ms = last_ms = _contact_ms(notes)
-    offset_ms, noted = 0, notes[STEP_KEY]
-    if len(noted) == _STEP.size and _STEP.unpack(noted)[0] == contact_ms:
-        _, last_ms, offset_ms = _STEP.unpack(noted)
+    contact_ms = last_ms = _contact_ms(metadata)
+    offset_ms = 0
+    offset_record = metadata[STEP_KEY]
+    # A record with another last contact is out of date.
+    if len(offset_record) == _STEP.size and _STEP.unpack(offset_record)[0] == contact_ms:
+        _, last_ms, offset_ms = _STEP.unpack(offset_record)
     by_ms = round(wall_ms - resumed_ms(wall_ms, last_ms=last_ms, offset_ms=offset_ms))
-    return by_ms if abs(by_ms) > DRIFT_MS else 0
+    return by_ms if abs(by_ms) > DRIFT_MS else 0  # A small difference is only drift.
 
 
 def follow(transaction: Any, meta: Any, tables: list[Any], by_ms: int) -> None:
-    """Move the times in `tables` and that of the last contact, and remove the note."""
+    """Move the times in `tables` and the last contact by `by_ms`; delete the offset record."""
     transaction.delete(STEP_KEY, db=meta)
     for table in tables if by_ms else ():
         cursor = transaction.cursor(table)

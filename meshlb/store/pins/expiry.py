@@ -1,8 +1,9 @@
-"""Decides which stored pins the periodic sweep retires or removes.
+"""Decides which stored pins (stick-table entries) the periodic sweep flags as expired or removes.
 
-An expired pin is first retired, which means that it is no longer counted, and removed later. A
-tombstone is removed when it expires, unless it is prolonged before that. Live provisional pins are
-reported, because the cluster has yet to agree on them.
+An expired pin is first flagged, which means that it no longer counts for its backend. It is removed
+after a grace period, because another node may still have been using it. A tombstone, the record of
+an unpinned key, is removed when it expires, unless it is prolonged before that. Live provisional
+pins, which one node has made alone, are reported because the cluster has yet to agree on them.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,7 +19,7 @@ SWEEP_PINS_MAX: Final = 1_000
 """The records that one step of the sweep examines, in about half a millisecond."""
 
 SWEEP_DEAD_MAX: Final = 1_000
-"""The expired records after which a step ends early, because each costs some microseconds more."""
+"""The most expired records in one step of the sweep; each costs some microseconds more."""
 
 REST_S_MAX: Final = 60.0
 """The longest time between two sweeps of a store in which no record is due."""
@@ -29,19 +30,20 @@ class SweepResult:
     """The result of one step of the sweep."""
 
     removed: dict[SessionKey, bytes] = field(default_factory=dict)
+    """The records to remove, with their packed values."""
     retiring: list[tuple[SessionKey, bytes]] = field(default_factory=list)
-    """Pins to retire, with their new values."""
+    """The pins to flag as expired, with their new packed values."""
     uncounted: list[bytes] = field(default_factory=list)
-    """The values of pins that were counted until now."""
+    """The packed values of the flagged or removed pins that were counted until now."""
     provisional: list[SessionKey] = field(default_factory=list)
     """Live pins that the cluster has not agreed on yet."""
     stopped_after: SessionKey | None = None
     """The last key that was examined, if the step ended early."""
     due_at: float = 0.0
-    """The table time before which none of these records needs another look."""
+    """The table time at which the sweep has to examine these records again."""
 
     def __len__(self) -> int:
-        """The number of records that are removed or retired."""
+        """The number of records that are removed, or flagged as expired."""
         return len(self.removed) + len(self.retiring)
 
 
@@ -51,18 +53,20 @@ def find_expired(
     """Examine records in the order of their keys, and return what to do with them.
 
     Args:
-        stored: keys and values.
-        prolongs: called for each tombstone that expires soon; returns True if it has to stay.
-        now: table time.
+        stored: the keys with their packed pins.
+        prolongs: called for each tombstone that expires soon; returns True if it has extended the
+            tombstone's life.
+        now: table time, the clock by which pins expire.
     """
     now_ms = round(now * MS_PER_S)
     grace_ms = now_ms - round((now - GRACE_S_MAX) * MS_PER_S)
     prolong_within_ms = round((now + TOMBSTONE_FADES_S) * MS_PER_S) - now_ms
-    swept = SweepResult()
+    result = SweepResult()
     next_sweep_ms = round((now + REST_S_MAX) * MS_PER_S)
+
     for key, value in stored:
-        if not is_whole(value):
-            swept.removed[SessionKey(key)] = value
+        if not is_whole(value):  # The record is damaged.
+            result.removed[SessionKey(key)] = value
         else:
             _, expiry_and_pool, _, backend, flags = VALUE.unpack_from(value)
             expiry_ms = expiry_and_pool >> 16
@@ -70,24 +74,25 @@ def find_expired(
                 next_sweep_ms = min(next_sweep_ms, expiry_ms - prolong_within_ms)
                 expires_soon = expiry_ms - prolong_within_ms <= now_ms
                 if expires_soon and not prolongs(SessionKey(key)) and expiry_ms <= now_ms:
-                    swept.removed[SessionKey(key)] = value
+                    result.removed[SessionKey(key)] = value
             elif expiry_ms > now_ms:
-                if not flags & RANK_BITS:  # Only an agreed pin has a rank.
-                    swept.provisional.append(SessionKey(key))
-                    next_sweep_ms = now_ms
+                if not flags & RANK_BITS:  # The pin is provisional: only an agreed one has a rank.
+                    result.provisional.append(SessionKey(key))
+                    next_sweep_ms = now_ms  # Keep reporting it until it is agreed on.
                 elif expiry_ms < next_sweep_ms:
                     next_sweep_ms = expiry_ms
                 continue
-            else:
+            else:  # The pin has expired.
                 next_sweep_ms = min(next_sweep_ms, expiry_ms + grace_ms)
                 if not flags & RETIRED:
-                    swept.uncounted.append(value)
+                    result.uncounted.append(value)
                 if expiry_ms + grace_ms <= now_ms:
-                    swept.removed[SessionKey(key)] = value
+                    result.removed[SessionKey(key)] = value
                 elif not flags & RETIRED:
-                    swept.retiring.append((SessionKey(key), retired(value)))
-        if len(swept) >= SWEEP_DEAD_MAX:
-            swept.stopped_after = SessionKey(key)
+                    result.retiring.append((SessionKey(key), retired(value)))
+        if len(result) >= SWEEP_DEAD_MAX:
+            result.stopped_after = SessionKey(key)
             break
-    swept.due_at = now if swept else next_sweep_ms / MS_PER_S
-    return swept
+
+    result.due_at = now if result else next_sweep_ms / MS_PER_S
+    return result

@@ -1,52 +1,51 @@
-"""Stores the pins of this node in LMDB: they survive a restart, and other processes can read them.
+"""Stores this node's stick table in LMDB, so that it survives a restart and workers can read it.
 
-Every record is stored as it is given; `meshlb.core.pins` decides which of two pins stays. A commit
-also saves the counts of live pins for each backend, and a checksum for each bucket
-(range of keys), by which nodes compare their tables.
+A pin is an entry of the stick table, and a tombstone is the record of a key that was unpinned.
+Every record is stored as it is given; `meshlb.core.pins` decides which of two pins wins. A commit
+also saves the number of live pins of each backend, and a checksum for each bucket (range of keys),
+by which nodes compare their tables. Records refer to their pool, backend and node by name numbers
+(`NameNumbers`). `now` is always table time, the clock by which pins expire.
 
-A read sees every `put` at once. `commit` makes them survive the end of the process (see
-`environment`), and is called once for each batch of events, before any message about them is sent.
+A read sees every `put` at once. `commit` makes the puts survive the end of the process (see
+`environment`). It is called once for each batch of events, before any message about them is sent. A
+pin passes three stages, and a read searches them in this order, after a cache (`_recent`):
 
-A pin passes three stages, and a read searches them in this order, behind a cache (`_recent`):
+    after `put`           it is only in memory, in `_unwritten`
+    after `commit`        it is in the write-ahead journal (`pin_journal`), and in `_batch`
+    after a checkpoint    it is in LMDB
 
-    after `put`       it is only in memory, in `_unwritten`
-    after `commit`    it is in the write-ahead journal (`pin_journal`), and in `_batch` for reads
-    later             it is in the *tables*, which are LMDB's databases
+Each commit is one entry of the journal. Each cycle of the journal has a random id, its generation;
+without a journal, `_batch.generation` is empty. A cycle has three phases:
 
-A pin beyond the disk's quota stays in memory, where a read looks last.
+    filling      Commits go to the journal, and their rows stay in `_batch`.
+    checkpoint   The batch is large enough (`_is_emptying`), and is written to LMDB in slices, in
+                 the order of keys.
+    switch       The last slice includes the counts and checksums, and names a new generation in
+                 the other journal file (`_next_batch`). Until that slice is on the disk, each
+                 commit goes to both files. So whichever generation a worker or the next start
+                 finds in LMDB is complete.
 
-A record refers to the names of its pool, backend and node by numbers (`NameNumbers`). A *retired*
-pin has expired and is not counted, but is still stored. *Notes* are metadata, such as
-`last_contact`. *Table time* is the clock by which pins expire.
-
-A commit is one *group* (entry) of the journal. Each cycle of the journal has a random id, its
-*generation*; without a journal, `_batch.generation` is empty. A cycle has three phases:
-
-    filling    Commits go to the journal, and their rows stay in `_batch`.
-    emptying   The batch is large enough (`_is_emptying`). The tables get it in slices, in the order
-               of keys.
-    switching  The last slice brings the counts and checksums, and names a generation in the other
-               file (`_next_batch`). Until it is on the disk, each commit goes to both files, so the
-               generation that a worker or the next start finds in the tables is complete.
-
-The second file, the *bridge*, is emptied at once. A thread waits for the flushes of this cycle
-(`BackgroundWriter`). Whatever the journal cannot take goes to the tables while the caller waits: a
-failed write, freed names, the end of a copy, `close`, and all commits before `allow_journal`.
+The second file, `journal.bridge`, is checkpointed at once, so that the first one is soon in use
+again. A thread waits for the flushes of this cycle (`BackgroundWriter`). Whatever the journal
+cannot take goes directly to LMDB while the caller waits: a commit after a failed write or with
+freed name numbers, the end of a peer's copy, `close`, and all commits before `allow_journal`.
 
 On a full disk the node continues from memory: reads and writes still work, `degraded` has the
 reason, the log reports it, and `commit` tries again from time to time.
 
-Pins beyond the limit that free disk space sets stay in memory, in `quota`. They belong to the table
-like any other, but not to the checksums and counts on disk, and other processes do not see them.
+The free disk space limits the number of records. Pins beyond that quota stay in memory, in `quota`,
+where a read looks last. They belong to the stick table like any other, but not to the checksums and
+counts on disk, and other processes do not see them.
 
 A copy of a peer's table is written next to the table in use (`IncomingTable`), and then replaces
-it. The replaced table is kept, also over a restart, until `drop_replaced` says that all of it was
-merged.
+it. The replaced table is kept, even across a restart, until `drop_replaced` says that all of it was
+merged into the copy.
 
-Each round of the *sweep* for expired pins also frees the names that no record uses. A commit that
-finds all numbers taken does so at once.
+A periodic sweep flags expired pins, which are then no longer counted, and removes them later. Each
+round of the sweep also frees the name numbers that no record uses. A commit that finds all numbers
+taken frees them at once.
 
-For one thread only, except `sync` and `prepare_journal`.
+Use a store from one thread only, except for `sync` and `prepare_journal`.
 """
 
 import contextlib
@@ -102,10 +101,10 @@ from meshlb.wire.limits import RUN_PINS_MAX
 from meshlb.wire.messages import TableRun
 
 HOT_PINS_MAX: Final = 65_536
-"""The pins used lately that are cached in memory."""
+"""The most recently used pins that are cached in memory."""
 
 ABSENT_KEYS_MAX: Final = 16_384
-"""The cached keys without a record. With one more, all of them are forgotten."""
+"""The most keys that are cached as having no record; one more empties that cache."""
 
 
 class UnwrittenPins(dict[SessionKey, Pin]):
@@ -146,7 +145,7 @@ class UnwrittenPins(dict[SessionKey, Pin]):
         return oldest
 
     def between(self, after: bytes, upto: bytes | None) -> Iterator[tuple[SessionKey, Pin]]:
-        """Yield the pins after the key `after` up to `upto`, in order; None: up to the end."""
+        """Yield the pins with `after` < key <= `upto`, in order; an `upto` of None is no bound."""
         if not self:
             return
         if self._keys is None:
@@ -159,47 +158,54 @@ class UnwrittenPins(dict[SessionKey, Pin]):
 
 
 UNWRITTEN_PINS_MAX = 262_144
-"""The pins that are kept in memory while the disk takes none. With more, the oldest are
-forgotten."""
+"""The most pins that wait in memory while writes fail. With more, the oldest are dropped."""
 
 RETRY_S = 5.0
 """The time between two attempts to write to a store after a failure."""
 
 JOURNAL_RETRY_S = 1.0
-"""The time for which commits go to the tables after the journal has failed."""
+"""How long commits go directly to LMDB after the journal has failed."""
 
 BUSY_S_MAX = 1.0
 """The flush time above which the disk is too slow to wait for. Pins that the journal cannot take
 then stay in memory, as on a full disk."""
 
 SLICE_PINS = 1_024
-"""The rows of a batch that one transaction writes. All at once would stop the node for too long,
-and need the disk space of the table twice."""
+"""The base size, in rows, of the slices in which a checkpoint writes a batch to LMDB.
+
+Writing the whole batch at once would stall the node for too long, and need twice the disk space of
+the table.
+"""
 
 UNUSED_NAMES_MAX: Final = 1_024
-"""How many unused names justify writing the journal to the tables early, to free their numbers."""
+"""How many unused names justify an early checkpoint, which is needed to free their numbers."""
 
 IDLE_CONTACT_S: Final = 120.0
-"""How old the saved `last_contact` may get while no pin changes. After a crash the node seems to
-have been away that much longer, and may copy a peer's table instead of comparing it."""
+"""How old the saved `last_contact` may get while no pin changes.
+
+After a crash the node seems to have been away up to that much longer, and so may copy a peer's
+table instead of only comparing it with its own.
+"""
 
 _COUNT_KEY = b"members"
+"""The metadata key of the number of members when this node was last in the majority."""
 
 _log = structlog.get_logger(__name__)
 
 
 class LmdbPins:
-    """A `core.pins.replica.PinStore` on disk.
+    """The stick table on disk, which implements `core.pins.replica.PinStore`.
 
     Attributes:
-        degraded: why pins are not being written; None while they are.
+        degraded: why pins cannot be written at present; None while writing works.
         forgotten: the number of pins dropped from memory because they could not be written.
-        on_expiring_tombstone: called with each tombstone that expires soon; returns True if it was
-            prolonged.
-        on_provisional: called with the key of each live provisional pin that a sweep finds.
+        on_expiring_tombstone: called with each tombstone that expires soon; returns True if it has
+            prolonged the tombstone.
+        on_provisional: called with the key of each live pin that a sweep finds to be provisional,
+            that is, not yet agreed on by the cluster.
         names: the numbers that stand for names in records.
         quota: the limit of records on disk, and the pins beyond it, which stay in memory.
-        buckets: the checksums of the table.
+        buckets: the checksums of the table's key ranges.
         environment: the LMDB environment, for other processes that read the store.
     """
 
@@ -213,8 +219,8 @@ class LmdbPins:
     ) -> None:
         """Open or create the store of `owner` in `data_dir`.
 
-        `map_bytes` is the first size of the memory map, for programs that fill a store from
-        outside. For `is_durable`, see `environment`.
+        `map_bytes` is the initial size of the memory map, for programs that fill a store without
+        running a node. With `is_durable`, each LMDB commit is flushed, and survives a power cut.
 
         Raises:
             UnusableStoreError: the store is damaged, or belongs to another cluster.
@@ -222,9 +228,9 @@ class LmdbPins:
         """
         self.degraded: str | None = None
         self.on_degraded: Callable[[bool], None] = lambda is_degraded: None
-        """Called when writing has failed, and when it works again."""
+        """Called with True when a write has failed, and with False when writing works again."""
         self._sweep_at = 0.0
-        """The earliest table time at which a record needs the sweep, among those seen so far."""
+        """The earliest table time at which a record seen so far needs the sweep; 0 for at once."""
         self.forgotten = 0
         self.on_expiring_tombstone: Callable[[SessionKey, Pin], bool] = lambda key, pin: False
         self.on_provisional: Callable[[SessionKey], None] = lambda key: None
@@ -239,9 +245,10 @@ class LmdbPins:
         """Keys that are known to have no record, because a new key is looked up a dozen times."""
         self.names = NameNumbers()
         self._are_all_names_used = False
-        """Whether a search for unused names has failed in this round of the sweep."""
+        """Whether a pin was dropped for lack of a name number since numbers were last freed."""
         self._replaced_tables: tables.TableSet | None = None  # Replaced by a peer's copy.
         self._incoming: IncomingTable | None = None
+        """The copy of a peer's table that is being received, if any."""
         self._must_drop_replaced = False
         self._retry_at = 0.0  # The monotonic time of the next attempt to write, if `degraded`.
         self._sweep_cursor: SessionKey | None = None  # None between the sweep's rounds.
@@ -249,41 +256,53 @@ class LmdbPins:
         self._clock_offset_ms = 0
         """How far table time is ahead of the wall clock, as saved."""
         self._unsaved_notes: Rows = {}
+        """The rows of the LMDB table `meta` that have changed since the last commit."""
         self._contact_due_at = -math.inf
         """The table time from which `note_contact` commits again."""
         self._journals: dict[str, Journal] = {}
+        """The two journal files, by name."""
         self._writer = BackgroundWriter(self.environment)
         self._next_batch: PinBatch | None = None
         """The batch of the next generation, while the commit that switches to it is under way."""
         self._is_spare_ready = False  # The spare is the journal file that is not in use.
         self._rows_since_slice = 0
+        """How many rows were committed since the last slice of the checkpoint was started."""
         self._syncing_since = math.inf  # The monotonic time at which a running `sync` began.
         self._journal_allowed_at = math.inf
-        """The monotonic time from which a journal may begin."""
+        """The monotonic time from which a journal may begin; infinite until `allow_journal`."""
         self._batch_pins_max = batch_pins(0, self.quota.records_max)
         self._sync_lock = threading.Lock()
         self._open()
 
     def _open(self) -> None:
-        """Load the store, and write what a crash has left in the journal to the tables."""
+        """Load the store, and write whatever a crash has left in the journal to LMDB."""
         try:
-            groups_needed = self.environment.write(self._open_tables)
+            entries_needed = self.environment.write(self._open_tables)
         except StoreError:
             self.environment.close()
             raise
         self.environment.on_reopened = self._reopen_tables
-        with contextlib.suppress(StoreError):  # Workers open the files when they start.
+
+        # The journal files have to exist even if unused, because workers open them when they start.
+        with contextlib.suppress(StoreError):
             for name in (JOURNAL, BRIDGE):
                 self._journals[name] = Journal(self.environment.directory, name, flushes_name=False)
-        if self._batch.groups < groups_needed:  # The journal has lost groups that the tables have.
-            self._batch.groups = groups_needed
+
+        # After a power cut, the journal may lack entries whose pins a checkpoint has already
+        # written to LMDB. The counts and checksums in the journal then do not match the pins.
+        if self._batch.groups < entries_needed:
+            self._batch.groups = entries_needed
             self._recount()
         self._batch.flushed = self._batch.groups
         self._count_records()
         self._end_journal()
 
     def _open_tables(self, transaction: Any) -> int:
-        """Load the tables and their journal; return the number of groups that they rely on."""
+        """Load the LMDB tables and their journal.
+
+        Returns:
+            How many entries the journal had when LMDB was last written.
+        """
         environment = self.environment.lmdb
         directory = self.environment.directory
         meta = self._meta = environment.open_db(b"meta", txn=transaction)
@@ -291,26 +310,28 @@ class LmdbPins:
         self._tables, self._replaced_tables = tables.open_used(environment, transaction, meta)
         self._names_table = environment.open_db(b"names", txn=transaction)
         try:
-            generation, groups_needed = tables.journal_named(transaction, meta)
+            generation, entries_needed = tables.journal_named(transaction, meta)
             self._batch, checksums = PinBatch.load(directory, generation)
+            # Names, counts and checksums from the journal take precedence over those in LMDB.
             names = dict(iter(transaction.cursor(self._names_table))) | self._batch.names
             self.names = NameNumbers.load(sorted(names.items()))
-            stored = self._tables.load(transaction, self.names, self._batch.counts)
+            stored_checksums = self._tables.load(transaction, self.names, self._batch.counts)
             self.buckets.restart(
-                checksums.get(bucket, total) for bucket, total in enumerate(stored)
+                checksums.get(bucket, checksum) for bucket, checksum in enumerate(stored_checksums)
             )
         except (ValueError, IndexError, struct.error) as error:
             raise damaged(directory, "its names are unreadable") from error
         self._load_notes(transaction)
-        return groups_needed
+        return entries_needed
 
     def _load_notes(self, transaction: Any) -> None:
+        """Load the last contact, clock offset and member count from LMDB and the journal."""
         keys = clock_steps.CONTACT_KEY, clock_steps.STEP_KEY, _COUNT_KEY
         self._notes: Rows = {key: transaction.get(key, b"", db=self._meta) for key in keys}
         self._notes |= self._batch.notes
 
     def _recount(self) -> None:
-        """Recompute counts and checksums, as a power cut left the tables ahead of the journal."""
+        """Recompute the counts and checksums from all committed records."""
         self._tables.counts.reset()
         checksums: Sequence[int] = ()
         after: SessionKey | None = SessionKey(b"")
@@ -330,10 +351,15 @@ class LmdbPins:
             table_set.reopen(environment)
 
     def _table_sets(self) -> list[tables.TableSet]:
-        copy = None if self._incoming is None else self._incoming.tables
-        return [each for each in (self._tables, self._replaced_tables, copy) if each is not None]
+        """Return the table set in use, and the replaced set and the incoming copy if they exist."""
+        incoming_set = None if self._incoming is None else self._incoming.tables
+        return [
+            table_set
+            for table_set in (self._tables, self._replaced_tables, incoming_set)
+            if table_set is not None
+        ]
 
-    # Contact -----------------------------------------------------------------------------
+    # Last contact with the majority, and steps of the wall clock -------------------------
 
     def last_contact(self) -> float | None:
         """Return the table time when this node was last in the majority; None if it never was."""
@@ -341,26 +367,28 @@ class LmdbPins:
         return int.from_bytes(value, "little") / MS_PER_S if value else None
 
     def last_count(self) -> int:
-        """Return the number of members at the last contact; 0 if it is unknown."""
+        """Return the number of members when this node was last in the majority; 0 if unknown."""
         return int.from_bytes(self._notes[_COUNT_KEY], "little")
 
     def note_contact(self, now: float, *, members: int = 0) -> None:
-        """Note that this node is in the majority of `members`. Never raises; see `degraded`.
+        """Record that this node is in the majority of a cluster with `members` members.
 
-        If nothing else has changed, it is saved after `IDLE_CONTACT_S`, the next write or `close`.
+        Unless that number has changed, the record may wait until `IDLE_CONTACT_S` has passed, the
+        next write or `close`. Never raises; see `degraded`.
         """
-        is_due = now >= self._contact_due_at or members != self.last_count()
+        must_commit = now >= self._contact_due_at or members != self.last_count()
         now_ms = round(now * MS_PER_S)
         self._note(clock_steps.CONTACT_KEY, now_ms.to_bytes(8, "little"))
         self._note(_COUNT_KEY, members.to_bytes(2, "little"))
+        # The saved clock offset is valid only together with the last contact, so it is saved again.
         if self._clock_offset_ms:
             self._note_step(now_ms)
-        if is_due or self.degraded is not None:
+        if must_commit or self.degraded is not None:
             self._commit()
             self._contact_due_at = now + IDLE_CONTACT_S
 
     def note_wall_clock(self, now: float, wall_s: float) -> None:
-        """Save a step of the wall clock against table time, if there was one. Never raises."""
+        """Save the offset of table time from the wall clock if that has jumped. Never raises."""
         offset_ms = round((now - wall_s) * MS_PER_S)
         if abs(offset_ms - self._clock_offset_ms) > DRIFT_MS:
             self._clock_offset_ms = offset_ms
@@ -368,21 +396,31 @@ class LmdbPins:
             self._commit()
 
     def _note_step(self, now_ms: int) -> None:
-        step = clock_steps.note(self._notes, now_ms=now_ms, offset_ms=self._clock_offset_ms)
-        self._note(clock_steps.STEP_KEY, step)
+        offset_record = clock_steps.note(
+            self._notes, now_ms=now_ms, offset_ms=self._clock_offset_ms
+        )
+        self._note(clock_steps.STEP_KEY, offset_record)
 
     def _note(self, key: bytes, value: bytes) -> None:
         self._notes[key] = self._unsaved_notes[key] = value
 
     def start_at(self, wall_s: float) -> None:
-        """Convert all pins to a table time that starts now; call this before any is read."""
+        """Shift the times of all pins to a table time that starts at `wall_s`.
+
+        That keeps their remaining lifetimes if the wall clock has jumped; see `clock_steps`. Call
+        it before any pin is read.
+        """
         if not self._end_journal():
-            return
-        by_ms = clock_steps.step_ms(self._notes, round(wall_s * MS_PER_S))
+            return  # The disk refuses writes, and pins in the journal would not be shifted.
+        shift_ms = clock_steps.step_ms(self._notes, round(wall_s * MS_PER_S))
 
         def follow(transaction: Any) -> None:
-            pins = [each.pins for each in (self._tables, self._replaced_tables) if each is not None]
-            clock_steps.follow(transaction, self._meta, pins, by_ms)
+            pins = [
+                table_set.pins
+                for table_set in (self._tables, self._replaced_tables)
+                if table_set is not None
+            ]
+            clock_steps.follow(transaction, self._meta, pins, shift_ms)
 
         try:
             self._write(follow)
@@ -390,31 +428,33 @@ class LmdbPins:
             self._degrade(str(error))
             return
         self._load_notes(self.environment.read())
-        if by_ms:
+        if shift_ms:
             _log.warning(
                 "the wall clock has stepped: adjusted the expiry times of stored pins",
-                by_s=round(by_ms / MS_PER_S),
+                by_s=round(shift_ms / MS_PER_S),
             )
 
     # Reading -----------------------------------------------------------------------------
 
     def get(self, key: SessionKey) -> Pin | None:
         """Return the record of `key`, which may be a pin, an expired one or a tombstone."""
-        pin = self._recent.current.get(key)
+        pin = self._recent.current.get(key)  # Most cache hits need only this one look-up.
         if pin is not None or key in self._absent:
             return pin
         return self._recent.get(key) or self._unwritten.get(key) or self._read(key)
 
     def _read(self, key: SessionKey) -> Pin | None:
-        """Return the committed record of `key`, or else its pin beyond the quota."""
+        """Return the committed record of `key`, or else its pin in memory beyond the disk quota."""
         value = self._committed_value(key)
         if value is None:
+            # `quota.counts` is empty unless some pins are beyond the quota.
             if self.quota.counts and (pin := self.quota.get(key)) is not None:
                 return pin
             cache_key(self._absent, key, ABSENT_KEYS_MAX)
             return None
         pin = self._unpack(value)
-        # Retired pins stay out of the cache, as `put` takes each cached pin for a counted one.
+        # Pins that are flagged as expired stay out of the cache, because `put` assumes that each
+        # cached pin is included in the counts.
         if pin is not None and not is_retired(value):
             self._recent.put(key, pin)
         return pin
@@ -427,6 +467,7 @@ class LmdbPins:
         return value
 
     def _unpack(self, value: bytes) -> Pin | None:
+        """Decode a packed pin; if it is damaged, log that and return None."""
         try:
             return unpack(value, self.names)
         except (struct.error, IndexError):
@@ -436,12 +477,12 @@ class LmdbPins:
     def scan(self, after: SessionKey | None, limit: int) -> list[tuple[SessionKey, Pin]]:
         """Return up to `limit` records after the key `after`, in order; empty at the end.
 
-        A record that exists during the whole walk is returned once. One that changes meanwhile may
-        be left out.
+        Over a series of calls, a record that exists all the time is returned once. One that changes
+        meanwhile may be left out.
         """
-        found, upto = self.search(None, None, after, limit)
-        while not found and upto is not None:  # All records of this page are damaged.
-            found, upto = self.search(None, None, upto, limit)
+        found, last_key = self.search(None, None, after, limit)
+        while not found and last_key is not None:  # All records of this page are damaged.
+            found, last_key = self.search(None, None, last_key, limit)
         return found
 
     def search(
@@ -451,34 +492,40 @@ class LmdbPins:
         after: SessionKey | None,
         limit: int,
     ) -> tuple[list[tuple[SessionKey, Pin]], SessionKey | None]:
-        """Return the records of a pool or backend among the next `limit`.
+        """Examine the next `limit` records, and return those of `pool` and `backend`.
 
-        Also returns the key to continue after; None at the end.
+        None matches any pool or backend. The filter works on packed records, which is ten times as
+        fast as unpacking them.
 
-        It filters packed records, which is ten times as fast as unpacking them.
+        Returns:
+            The matching records, and the key to continue after, which is None at the end.
         """
-        page, upto = self._page(after, limit)
-        of_pool = None if pool is None else packed_number(self.names, pool)
-        of_backend = None if backend is None else packed_number(self.names, backend)
+        page, last_key = self._page(after, limit)
+        pool_number = None if pool is None else packed_number(self.names, pool)
+        backend_number = None if backend is None else packed_number(self.names, backend)
         found = [
             (SessionKey(key), pin)
             for key, value in page
-            if is_of(value, of_pool, of_backend) and (pin := self._unpack(value)) is not None
+            if is_of(value, pool_number, backend_number)
+            and (pin := self._unpack(value)) is not None
         ]
-        return found, upto
+        return found, last_key
 
     def _page(self, after: SessionKey | None, limit: int) -> tuple[list[Stored], SessionKey | None]:
-        """Return the next `limit` records in order, as the disk has them or will have them.
+        """Return the next `limit` packed records in order, including those only in memory.
 
         Returns:
             The records, and the key to continue after; None at the end.
         """
-        stored, upto = self._committed_page(after, limit)
+        stored, last_key = self._committed_page(after, limit)
         if self._unwritten or self.quota.counts:
             merged = dict(stored)
-            in_memory = self._unwritten.between(after or b"", upto), self.quota.between(after, upto)
-            for key, pin in chain.from_iterable(islice(each, limit) for each in in_memory):
-                with contextlib.suppress(StoreError):  # All numbers of names are taken.
+            in_memory = (
+                self._unwritten.between(after or b"", last_key),
+                self.quota.between(after, last_key),
+            )
+            for key, pin in chain.from_iterable(islice(pins, limit) for pins in in_memory):
+                with contextlib.suppress(StoreError):  # Skip a pin whose names get no numbers.
                     merged[key] = pack(pin, self.names)
             stored = sorted(merged.items())[:limit]
         return stored, _continue_after(stored, limit)
@@ -486,30 +533,31 @@ class LmdbPins:
     def _committed_page(
         self, after: SessionKey | None, limit: int
     ) -> tuple[list[Stored], SessionKey | None]:
-        """Return the same as `_page`, but only from the tables and the journal."""
+        """Return a page like `_page`, but only of committed records: from LMDB and the journal."""
         found: list[Stored] = []
+        # Removals in the journal can shorten a page, so several may be needed to reach `limit`.
         while len(found) < limit:
-            stored, upto = self._table_page(after, limit, self._tables)
-            if rows := self._batch.between(after, upto, limit):
+            stored, last_key = self._table_page(after, limit, self._tables)
+            if rows := self._batch.between(after, last_key, limit):
                 if len(rows) == limit:  # The batch may have more, so the page has to end here.
-                    upto = SessionKey(next(reversed(rows)))
-                    stored = [row for row in stored if row[0] <= upto]
+                    last_key = SessionKey(next(reversed(rows)))
+                    stored = [row for row in stored if row[0] <= last_key]
                 merged = (dict(stored) | rows).items()
                 stored = sorted([(key, value) for key, value in merged if value is not None])
             found += stored[: limit - len(found)]
-            if (after := upto) is None:
+            if (after := last_key) is None:
                 break
         return found, _continue_after(found, limit)
 
     def _table_page(
         self, after: SessionKey | None, limit: int, table_set: tables.TableSet
     ) -> tuple[list[Stored], SessionKey | None]:
-        """Return the same as `_page`, but only from the tables."""
+        """Return a page like `_page`, but only of the records that `table_set` has in LMDB."""
         cursor = self.environment.read().cursor(table_set.pins)
-        is_there = cursor.set_range(after or b"")
-        if is_there and cursor.key() == after:
-            is_there = cursor.next()
-        stored = list(islice(cursor.iternext(), limit)) if is_there else []
+        has_record = cursor.set_range(after or b"")
+        if has_record and cursor.key() == after:
+            has_record = cursor.next()
+        stored = list(islice(cursor.iternext(), limit)) if has_record else []
         return stored, _continue_after(stored, limit)
 
     def __len__(self) -> int:
@@ -533,51 +581,78 @@ class LmdbPins:
 
     def put(self, key: SessionKey, pin: Pin) -> None:
         """Store `pin` as the record of `key`. Reads see it at once; `commit` makes it durable."""
-        # `known` is the key's present record, unless that is held beyond the quota. `counted` is
-        # the same, unless it is retired.
-        known = counted = self._recent.get(key) or self._unwritten.get(key)
+        # `old_pin` is the key's present record, unless that is in memory beyond the disk quota.
+        # `counted_pin` is the same, but None if the record is flagged as expired.
+        old_pin = counted_pin = self._recent.get(key) or self._unwritten.get(key)
         if (
-            known is None
+            old_pin is None
             and key not in self._absent
             and (value := self._committed_value(key)) is not None
         ):
-            known = self._unpack(value)
-            counted = None if known is None or is_retired(value) else known
+            old_pin = self._unpack(value)
+            counted_pin = None if old_pin is None or is_retired(value) else old_pin
         self._absent.discard(key)
-        if known is not None:
-            self.buckets.replace(key, known, pin)
+
+        if old_pin is not None:
+            self.buckets.replace(key, old_pin, pin)
         elif not self._admit(key, pin):
-            return
-        if counted is None or counted.backend != pin.backend or counted.pool != pin.pool:
-            if counted is not None:
-                self._tables.counts.change(counted, -1)
+            return  # The pin stays in `quota`, which counts it.
+        if (
+            counted_pin is None
+            or counted_pin.backend != pin.backend
+            or counted_pin.pool != pin.pool
+        ):
+            if counted_pin is not None:
+                self._tables.counts.change(counted_pin, -1)
             self._tables.counts.change(pin, 1)
         self._unwritten.put(key, pin)
         self._recent.put(key, pin)
-        if not (pin.backend and pin.rank):  # Tombstones and provisional pins have their own times.
+
+        # A tombstone has no backend, and a provisional pin no rank. The sweep has to see both
+        # before they expire.
+        if not (pin.backend and pin.rank):
             self._sweep_at = 0.0
         elif pin.expires_at < self._sweep_at:
             self._sweep_at = pin.expires_at
 
     def _admit(self, key: SessionKey, pin: Pin) -> bool:
-        """Enter the pin of a key without a record on disk; return False if it stays in memory."""
+        """Decide whether the pin of a key that has no record on disk may get one.
+
+        Returns:
+            True if the caller is to write the pin. False if it is beyond the disk quota; it is
+            then in `quota`. Either way the checksums include it.
+        """
         quota = self.quota
-        known = None
+        old_pin = None
         if quota.counts and quota.get(key) is not None:
-            known = quota.pop(key)
-            self.buckets.changed.add(bucket_of(key))  # The sum on disk did not include it.
-        self.buckets.replace(key, known, pin)
-        # Workers have to see moves and tombstones, or they would follow older cookies.
-        if quota.fits_on_disk(pin) or not pin.backend or (known and known.backend != pin.backend):
+            old_pin = quota.pop(key)
+            # The bucket's checksum on disk did not include that pin, so it has to be saved again.
+            self.buckets.changed.add(bucket_of(key))
+        self.buckets.replace(key, old_pin, pin)
+
+        # A tombstone, or a move to another backend, is written even beyond the quota. Workers have
+        # to see those, or they would follow older cookies.
+        if (
+            quota.fits_on_disk(pin)
+            or not pin.backend
+            or (old_pin and old_pin.backend != pin.backend)
+        ):
             quota.records += 1
             return True
-        if (oldest := quota.add(key, pin)) is not None:  # The memory for such pins is full, too.
-            self.forgotten += oldest in quota.waiting  # Trial pins do not count as lost.
-            self.buckets.flip(oldest, quota.pop(oldest))
+
+        evicted_key = quota.add(key, pin)
+        if evicted_key is not None:  # The memory for such pins is full, too.
+            # The short-lived trial pins of possibly made-up keys do not count as lost.
+            if evicted_key in quota.waiting:
+                self.forgotten += 1
+            self.buckets.flip(evicted_key, quota.pop(evicted_key))
         return False
 
     def fit_to_disk(self, now: float, available_bytes: int) -> None:
-        """Set `quota.records_max` from the free space; write or drop some of the pins in memory."""
+        """Set the disk quota from the free space, and examine some of the pins beyond it.
+
+        Those that have long expired are dropped, and those that fit on the disk now are written.
+        """
         quota = self.quota
         quota.now = now
         quota.records_max = records_max(available_bytes)
@@ -591,26 +666,27 @@ class LmdbPins:
                 self.put(key, pin)
 
     def _count_records(self) -> None:
+        """Estimate `quota.records`; a key that is in several stages is counted in each of them."""
         on_disk = self.environment.read().stat(self._tables.pins)["entries"]
         self.quota.records = on_disk + len(self._batch.pins) + len(self._unwritten)
 
     def _write_pins_beyond_quota(self) -> None:
-        """Write the newest pins that are only in memory, exceeding `records_max` by up to half."""
+        """Write the newest pins that are beyond the disk quota, exceeding it by up to half."""
         quota = self.quota
-        bound = quota.records_max
-        latest = chain(reversed(quota.waiting.items()), reversed(quota.trial.items()))
-        to_write = list(latest)[: max(0, bound + bound // 2 - quota.records)]
+        normal_limit = quota.records_max
+        newest_first = chain(reversed(quota.waiting.items()), reversed(quota.trial.items()))
+        to_write = list(newest_first)[: max(0, normal_limit + normal_limit // 2 - quota.records)]
         quota.records_max = sys.maxsize  # So `put` admits them all to the disk.
         for key, pin in to_write:
             self.put(key, pin)
-        quota.records_max = bound
+        quota.records_max = normal_limit
         self.commit()
 
     def commit(self) -> None:
         """Make every `put` so far durable. Never raises; see `degraded`."""
         is_saved = self._tables.counts.is_saved and not self.names.has_freed
         if self._unwritten or not is_saved or self._must_drop_replaced:
-            self._contact_due_at = -math.inf
+            self._contact_due_at = -math.inf  # The next `note_contact` is saved at once.
             self._commit()
 
     @fatal("the commits of the stores")
@@ -618,12 +694,13 @@ class LmdbPins:
         """Commit even if no pin has changed. After a failure, try only every `RETRY_S`.
 
         Args:
-            to_tables: write to the tables, together with the whole batch, and not to the journal.
-            ends_journal: do the same, and begin no further generation.
+            to_tables: write directly to LMDB, together with the whole batch, not to the journal.
+            ends_journal: do the same, and stop using the journal.
         """
         if self.degraded is not None and time.monotonic() < self._retry_at:
             self._limit_unwritten()
             return
+
         try:
             rows = self._pack_unwritten()
             if to_tables or ends_journal or self._must_drop_replaced:
@@ -633,6 +710,7 @@ class LmdbPins:
         except StoreError as error:
             self._degrade(str(error))
             return
+
         self._unwritten.clear()
         if self.degraded is not None:
             self._recover()
@@ -641,7 +719,7 @@ class LmdbPins:
             self._continue_emptying()
 
     def _save(self, rows: PinRows) -> None:
-        """Commit `rows` to the journal, or else to the tables; may raise StoreError."""
+        """Commit `rows` to the journal if possible, or else to LMDB; may raise StoreError."""
         if self._append_to_journal(rows):
             return
         self._refuse_if_busy()
@@ -656,35 +734,41 @@ class LmdbPins:
             raise StoreError(f"the disk of {self.environment.directory} is too slow")
 
     def is_disk_busy(self) -> bool:
-        """Return whether the current or the last flush is too slow; if the last, time a new one."""
-        is_late = time.monotonic() > self._syncing_since + BUSY_S_MAX
-        if is_late or not self._writer.finish(BUSY_S_MAX):
+        """Return whether the running flush or the last one has taken more than `BUSY_S_MAX`.
+
+        This may wait up to that long for a running background write.
+        """
+        is_sync_slow = time.monotonic() > self._syncing_since + BUSY_S_MAX
+        if is_sync_slow or not self._writer.finish(BUSY_S_MAX):
             return True
-        if was_slow := self._writer.took_s > BUSY_S_MAX:
+        was_slow = self._writer.took_s > BUSY_S_MAX
+        if was_slow:
             # A commit without pins measures the disk again, in the background.
             self._writer.commit(partial(self._put_slice, {}), lambda outcome: None)
         return was_slow
 
     def _pack_unwritten(self) -> PinRows:
-        """Return the records to write; forget those for whose names no number can be freed."""
+        """Pack the uncommitted pins; drop those for whose names no number can be freed."""
         names = self.names
         try:
             return {key: pack(pin, names) for key, pin in self._unwritten.items()}
         except StoreError:  # All numbers of names are taken.
             if not self._are_all_names_used:
                 self._collect_names()
-        values: PinRows = {}
+
+        # Try again pin by pin, so that only those which need a new number are lost.
+        rows: PinRows = {}
         for key, pin in list(self._unwritten.items()):
             try:
-                values[key] = pack(pin, names)
+                rows[key] = pack(pin, names)
             except StoreError:  # Waiting for a number would stop the sweep that frees one.
                 self._are_all_names_used = True
                 self._unwritten.remove(key)
                 self._roll_back(key, pin)
-        return values
+        return rows
 
     def _collect_names(self) -> None:
-        """Free unused names without waiting for the sweep; this reads every record."""
+        """Free unused name numbers without waiting for the sweep; this reads every record."""
         self._writer.finish()
         if self._incoming is not None:
             self._incoming.write_all()
@@ -697,12 +781,13 @@ class LmdbPins:
 
     @fatal("the commits of the stores")
     def _free_names(self) -> None:
+        """Free the numbers of all names that were not marked, and that no count refers to."""
         self.names.mark(self._tables.counts.numbers(self.names))
         self.names.end_collection()
         self._are_all_names_used = False
 
     def _write(self, action: Any) -> Any:
-        """Run a write transaction, which also saves the names."""
+        """Run `action` in a write transaction that also saves the names; return its result."""
 
         def write(transaction: Any) -> Any:
             result = action(transaction)
@@ -717,7 +802,11 @@ class LmdbPins:
         return result
 
     def _write_pins(self, rows: PinRows, *, ends_journal: bool = False) -> None:
-        """Write the batch and `rows` to the tables, and wait for the disk."""
+        """Write the whole batch and `rows` to LMDB, and wait for the disk.
+
+        A journal that is in use starts again with a new generation, unless it has failed or
+        `ends_journal` is set.
+        """
         self._writer.finish()
         batch = self._batch
         journal = self._journal
@@ -732,20 +821,23 @@ class LmdbPins:
                     self.environment.lmdb, transaction, self._meta, self._replaced_tables
                 )
 
-        # Each slice costs two flushes, but a nearly full disk has space only for small ones.
-        limit = max(8 * SLICE_PINS, len(batch.pins) // 8)
+        # Write a large batch in slices first. Each costs two flushes, so they are large, unless a
+        # write fails: a nearly full disk has space only for small ones.
+        slice_size = max(8 * SLICE_PINS, len(batch.pins) // 8)
         while len(batch.pins) > SLICE_PINS:
-            part = batch.between(None, None, limit)
-            # Workers have these rows already; `on_write` would announce moves not yet committed.
+            slice_rows = batch.between(None, None, slice_size)
+            # Workers already have these rows from the journal. So `on_write` is not called: it
+            # would also announce moved pins that are not committed yet.
             try:
-                self.environment.write(partial(self._put_slice, part), is_reported=False)
+                self.environment.write(partial(self._put_slice, slice_rows), is_reported=False)
             except StoreError:
-                if limit == SLICE_PINS:
+                if slice_size == SLICE_PINS:
                     raise
-                limit = SLICE_PINS
+                slice_size = SLICE_PINS
             else:
-                batch.forget(part)
+                batch.forget(slice_rows)
         self._write(write)
+
         self._tables.saved(self.buckets)
         self._unsaved_notes.clear()
         if batch.generation:
@@ -760,26 +852,26 @@ class LmdbPins:
             self._must_drop_replaced = False
 
     def _put_slice(self, rows: PinRows, transaction: Any) -> None:
-        """Write some rows of the batch, and record how many journal groups they depend on."""
+        """Write some rows of the batch to LMDB, with its names and the journal's entry count."""
         batch = self._batch
         transaction.cursor(self._names_table).putmulti(batch.names.items())
         tables.name_journal(transaction, self._meta, batch.generation, batch.groups)
         self._tables.put(transaction, rows)
 
     def _put_batch(self, transaction: Any, rows: PinRows, generation: bytes) -> None:
-        """Write the batch and `rows` with counts, checksums, notes and the next generation."""
+        """Write the batch and `rows` with counts, checksums, metadata and the next generation."""
         batch = self._batch
         if batch.generation:
             transaction.cursor(self._names_table).putmulti(batch.names.items())
             self._tables.absorb(transaction, batch.counts)
             tables.name_journal(transaction, self._meta, generation)
-        if notes := batch.notes | self._unsaved_notes:
-            transaction.cursor(self._meta).putmulti(notes.items())
+        if metadata := batch.notes | self._unsaved_notes:
+            transaction.cursor(self._meta).putmulti(metadata.items())
         self._tables.save(transaction, self.names, self.buckets, without=self.quota.checksums)
         self._tables.put(transaction, batch.pins | rows)
 
     def _degrade(self, reason: str) -> None:
-        """Continue from memory after a failed write."""
+        """Continue from memory after a failed write, and try again after `RETRY_S`."""
         if self.degraded is None:
             _log.error(
                 "cannot write the stick table to disk: new pins are lost if this node stops",
@@ -791,6 +883,7 @@ class LmdbPins:
         self._limit_unwritten()
 
     def _recover(self) -> None:
+        """Leave the degraded state if all pins are written, and notify the workers."""
         if self.degraded is not None and not self._unwritten:
             log_event = _log.warning if self.forgotten else _log.info
             log_event(
@@ -802,6 +895,7 @@ class LmdbPins:
             self.environment.on_write(True)
 
     def _limit_unwritten(self) -> None:
+        """Drop the oldest uncommitted pins if there are more than `UNWRITTEN_PINS_MAX`."""
         excess = len(self._unwritten) - UNWRITTEN_PINS_MAX
         for key, pin in self._unwritten.forget_oldest(excess):
             self._roll_back(key, pin)
@@ -820,10 +914,15 @@ class LmdbPins:
 
     @property
     def _journal(self) -> Journal | None:
+        """The journal file of the present generation; None if it could not be opened."""
         return self._journals.get(file_of(self._batch.generation))
 
     def allow_journal(self) -> None:
-        """Start to use a journal; call it once no release up to 0.4.1 may reopen the store."""
+        """Start to use a journal.
+
+        Releases up to 0.4.1 cannot open a store with a journal, so call this only once none of them
+        may have to reopen it.
+        """
         if self._journal is None:
             _log.warning("cannot open the journal of pins: each pin will write more to the disk")
         else:
@@ -835,12 +934,12 @@ class LmdbPins:
 
     @property
     def wants_journal(self) -> bool:
-        """Whether it is time for `prepare_journal` and `begin_journal`."""
+        """Whether no journal is in use, and it is time to prepare and begin one."""
         is_running_or_degraded = self._batch.generation or self.degraded
         return not is_running_or_degraded and time.monotonic() >= self._journal_allowed_at
 
     def prepare_journal(self) -> bool:
-        """Return whether the file is ready for `begin_journal`; this waits for the disk."""
+        """Prepare the file for `begin_journal`, waiting for the disk; return False on failure."""
         assert not self._batch.generation
         if self._prepare_file(JOURNAL):
             return True
@@ -848,6 +947,7 @@ class LmdbPins:
         return False
 
     def _prepare_file(self, name: str) -> bool:
+        """Size the journal file `name` for one batch; return whether that has succeeded."""
         with self._sync_lock:
             journal = self._journals.get(name)
             return journal is not None and journal.resize(self._batch_pins_max * ROOM_BYTES_PER_PIN)
@@ -860,7 +960,9 @@ class LmdbPins:
             return
         generation = new_generation()
         try:
-            self._write(lambda it: tables.name_journal(it, self._meta, generation))
+            self._write(
+                lambda transaction: tables.name_journal(transaction, self._meta, generation)
+            )
         except StoreError as error:
             self._journal_allowed_at = time.monotonic() + JOURNAL_RETRY_S
             self._degrade(str(error))
@@ -870,24 +972,34 @@ class LmdbPins:
         self._journal.begin(generation)
 
     def _append_to_journal(self, rows: PinRows) -> bool:
-        """Journal `rows` with their names, counts, checksums and notes; return False on failure."""
+        """Append `rows` and the changed names, counts, checksums and metadata to the journal.
+
+        Returns:
+            False if the journal cannot take this commit, or writing it has failed.
+        """
         names = self.names
         counts = self._tables.counts
         buckets = self.buckets
         journal = self._journal
         next_batch = self._next_batch
+        # Freed name numbers can only be saved in LMDB.
         if not self._batch.generation or journal is None or names.has_freed or self.degraded:
             return False
+
         # The saved checksums leave out the pins that are only in memory; XOR removes their share.
         in_memory = self.quota.checksums
-        checksums = {at: buckets.checksum_of(at) ^ in_memory.get(at, 0) for at in buckets.changed}
+        checksums = {
+            bucket: buckets.checksum_of(bucket) ^ in_memory.get(bucket, 0)
+            for bucket in buckets.changed
+        }
         all_rows = rows, names.unsaved(), counts.unsaved(names), self._unsaved_notes
         if not self._batch.append(journal, all_rows, checksums):
             return False
         if next_batch is not None:  # During a switch, each commit goes to both files.
-            spare = self._journals[file_of(next_batch.generation)]
-            if not next_batch.append(spare, all_rows, checksums):
+            next_journal = self._journals[file_of(next_batch.generation)]
+            if not next_batch.append(next_journal, all_rows, checksums):
                 return False
+
         names.saved()
         counts.saved()
         buckets.changed.clear()
@@ -896,25 +1008,33 @@ class LmdbPins:
         return True
 
     def _is_emptying(self) -> bool:
-        """Return whether the batch is being written to the tables, or is due to be."""
+        """Return whether a checkpoint, which writes the batch to LMDB, is under way or due."""
         batch = self._batch
         journal = self._journal
         return bool(batch.generation) and (
-            batch.written_upto is not None  # The emptying has begun.
-            or self._next_batch is not None
+            batch.written_upto is not None  # The checkpoint has begun.
+            or self._next_batch is not None  # Its last slice is being committed.
             or len(batch.pins) >= self._batch_pins_max
-            or journal is not self._journals.get(JOURNAL)  # The bridge is emptied at once.
+            or journal is not self._journals.get(JOURNAL)  # The bridge file is due at once.
             or journal is None
             or journal.filled > FILLED_MAX
             or journal.has_failed
         )
 
     def empty_journal(self, limit: int = 0) -> bool:
-        """Go on writing the batch to the tables; return whether more than a slice is left."""
+        """Start to write the next slice of the batch to LMDB, in the background.
+
+        Args:
+            limit: the number of rows in the slice; 0 chooses it automatically.
+
+        Returns:
+            True if this should be called again. False if less than a slice is left, or the store
+            is degraded.
+        """
         if not self._writer.finish(0):
             return True  # The writer is still busy with its previous job.
         batch = self._batch
-        # Slices grow with the rate of new pins, so that emptying keeps ahead of them.
+        # Slices grow with the rate of new pins, so that the checkpoint keeps ahead of them.
         limit = limit or min(SLICE_PINS + 8 * self._rows_since_slice, 16 * SLICE_PINS)
         rows = batch.between(batch.written_upto, None, limit)
         if len(rows) < limit or self.degraded:  # The last slice is left to `_switch`.
@@ -936,30 +1056,34 @@ class LmdbPins:
 
     @fatal("the commits of the stores")
     def _continue_emptying(self) -> None:
-        """Start the next step, unless one is under way; all pins have to be committed."""
+        """Start the next step of a checkpoint that is due, unless a step is still running.
+
+        The steps are: write the full slices, prepare the other journal file, and switch to that
+        file. All pins have to be committed before this is called.
+        """
         if not self._writer.finish(0) or not self._is_emptying() or self.degraded:
             return
         journal = self._journal
         if journal is None or not journal.is_writable:
-            self._commit()  # The journal cannot take this, so the tables get the whole batch.
+            self._commit()  # The journal cannot take this commit, so LMDB gets the whole batch.
             return
-        spare = BRIDGE if file_of(self._batch.generation) == JOURNAL else JOURNAL
+        spare_file = BRIDGE if file_of(self._batch.generation) == JOURNAL else JOURNAL
 
         def on_prepared(is_ready: bool) -> None:
             self._is_spare_ready = is_ready
-            journal.has_failed |= not is_ready
+            journal.has_failed |= not is_ready  # The next commit then goes directly to LMDB.
 
         if self.empty_journal():
             return
         if self._is_spare_ready:
-            self._switch(spare)
+            self._switch(spare_file)
         else:
-            self._writer.run(partial(self._prepare_file, spare), on_prepared)
+            self._writer.run(partial(self._prepare_file, spare_file), on_prepared)
 
-    def _switch(self, spare: str) -> None:
-        """Commit the last slice in the background, and begin a generation in the file `spare`."""
-        next_batch = self._next_batch = PinBatch(new_generation(spare))
-        self._journals[spare].begin(next_batch.generation)
+    def _switch(self, spare_file: str) -> None:
+        """Commit the last slice in the background, and begin a generation in `spare_file`."""
+        next_batch = self._next_batch = PinBatch(new_generation(spare_file))
+        self._journals[spare_file].begin(next_batch.generation)
         self._is_spare_ready = False
         self._rows_since_slice = 0
 
@@ -969,10 +1093,13 @@ class LmdbPins:
                 self._count_records()
             self._next_batch = None
 
-        self._writer.commit(lambda it: self._put_batch(it, {}, next_batch.generation), on_committed)
+        self._writer.commit(
+            lambda transaction: self._put_batch(transaction, {}, next_batch.generation),
+            on_committed,
+        )
 
     def _end_journal(self) -> bool:
-        """Write all of the journal to the tables; return False if the disk refuses that."""
+        """Write the whole journal to LMDB, and stop using it; return False if the disk refuses."""
         if self._batch.generation:
             self._commit(ends_journal=True)
         return not self._batch.generation
@@ -983,10 +1110,11 @@ class LmdbPins:
         return self.environment.needs_sync or bool(self._unflushed())
 
     def _unflushed(self) -> list[PinBatch]:
+        """Return the batches that have journal entries which are not flushed yet."""
         return [
-            it
-            for it in (self._next_batch, self._batch)
-            if it is not None and it.flushed < it.groups
+            batch
+            for batch in (self._next_batch, self._batch)
+            if batch is not None and batch.flushed < batch.groups
         ]
 
     def sync(self) -> None:
@@ -999,23 +1127,25 @@ class LmdbPins:
             self._syncing_since = time.monotonic()
             try:
                 for batch in self._unflushed():
-                    groups = batch.groups
+                    # Read the count first: entries that are appended during the flush may not be
+                    # covered.
+                    entry_count = batch.groups
                     self._journals[file_of(batch.generation)].flush()
-                    batch.flushed = groups
+                    batch.flushed = entry_count
                 if self.environment.needs_sync:
                     self.environment.sync()
             finally:
                 self._syncing_since = math.inf
 
-    # Copies ------------------------------------------------------------------------------
+    # Copying the table between nodes -----------------------------------------------------
 
     def pack_run(self, after: SessionKey | None) -> PackedRun:
-        """Return the next run after a key: consecutive records, packed for a peer's copy."""
+        """Return the next run of records after the key `after`, packed to be sent to a peer."""
         page, upto = self._page(after, RUN_PINS_MAX)
         return cut(page, is_end=upto is None)
 
     def incoming(self) -> "IncomingTable":
-        """Begin a copy of a peer's table, next to the one in use.
+        """Begin to receive a copy of a peer's table, which is stored next to the one in use.
 
         Raises:
             StoreError: the disk is full or fails.
@@ -1023,7 +1153,7 @@ class LmdbPins:
         if self._replaced_tables is not None:
             raise StoreError("the table that the previous copy has replaced is still on the disk")
         self._refuse_if_busy()
-        self._incoming = None
+        self._incoming = None  # An earlier copy is dropped, even if the next line raises.
         self._incoming = IncomingTable(self)
         return self._incoming
 
@@ -1052,28 +1182,30 @@ class LmdbPins:
 
     @property
     def has_replaced(self) -> bool:
-        """Whether a copy has replaced a table that `drop_replaced` has not dropped yet."""
+        """Whether the old table that a peer's copy has replaced is still on the disk."""
         return self._replaced_tables is not None
 
     def replaced(
         self, after: SessionKey | None, limit: int
     ) -> tuple[list[tuple[SessionKey, Pin]], SessionKey | None]:
-        """Return the replaced records among the next `limit` that may add to the copy.
+        """Examine the next `limit` records of the old table that a peer's copy has replaced.
 
-        Also returns the key to continue after; None at the end.
+        Returns:
+            Those records that may add something to the copy, and the key to continue after, which
+            is None at the end.
         """
         assert self._replaced_tables is not None
-        stored, upto = self._table_page(after, limit, self._replaced_tables)
+        stored, last_key = self._table_page(after, limit, self._replaced_tables)
         found = [
             (SessionKey(key), pin)
             for key, value in stored
             if not adds_nothing(value, self._committed_value(SessionKey(key)))
             and (pin := self._unpack(value)) is not None
         ]
-        return found, upto
+        return found, last_key
 
     def drop_replaced(self) -> None:
-        """Drop the replaced table, because all of it was merged."""
+        """Drop the old table that a peer's copy has replaced, because all of it was merged."""
         self._must_drop_replaced = self._replaced_tables is not None
         self.commit()
 
@@ -1081,15 +1213,18 @@ class LmdbPins:
 
     def needs_sweep(self, now: float) -> bool:
         """Return whether `sweep` may have anything to do."""
-        is_behind = bool(self._unwritten or self._must_drop_replaced or self.degraded)
-        is_behind = is_behind or self._is_emptying()
-        return now >= self._sweep_at or self._sweep_cursor is not None or is_behind
+        has_pending_writes = bool(self._unwritten or self._must_drop_replaced or self.degraded)
+        has_pending_writes = has_pending_writes or self._is_emptying()
+        return now >= self._sweep_at or self._sweep_cursor is not None or has_pending_writes
 
     def sweep(self, now: float, limit: int = SWEEP_PINS_MAX) -> int:
-        """Examine the next `limit` records, and return how many were removed or retired.
+        """Examine the next `limit` records; return how many were removed or flagged as expired.
 
-        Nothing is swept until a replaced table has been merged into the peer's copy. A sender with
-        a fast clock has only expired pins, and the merge would take the swept ones for deleted.
+        This also advances a checkpoint, and retries failed writes.
+
+        Nothing is swept until a replaced table has been merged into the peer's copy. If that peer's
+        clock is fast, the copy has only expired pins, and the merge would take the swept ones for
+        deleted.
         """
         self.commit()
         if self.degraded is None:
@@ -1098,49 +1233,58 @@ class LmdbPins:
             self._commit()
         if self.degraded is not None or self.has_replaced:
             return 0
-        stored, upto = self._committed_page(self._sweep_cursor, limit)
+
+        stored, last_key = self._committed_page(self._sweep_cursor, limit)
         if self._sweep_cursor is None:  # A round begins.
             self._sweep_at = math.inf
             self.names.begin_collection()
         if self.names.candidates:
             self.names.mark(numbers_in(value for _, value in stored))
-        expired = find_expired(stored, prolongs=self._prolongs, now=now)
-        self._sweep_at = min(self._sweep_at, expired.due_at)
-        self._sweep_cursor = upto if expired.stopped_after is None else expired.stopped_after
+        result = find_expired(stored, prolongs=self._prolongs, now=now)
+        self._sweep_at = min(self._sweep_at, result.due_at)
+        self._sweep_cursor = last_key if result.stopped_after is None else result.stopped_after
+
         # Unmarked names can be freed only after a full round, and if no other table uses names.
         if self._sweep_cursor is None and self._table_sets() == [self._tables]:
-            has_enough = self.names.candidates >= (
+            has_enough_unused = self.names.candidates >= (
                 1 if self._are_all_names_used else UNUSED_NAMES_MAX
             )
-            if is_due := has_enough and not self.is_disk_busy():
-                self._commit(to_tables=True)  # Records that the batch replaces may have the names.
-            if not self._batch.generation or (is_due and not self.degraded):
+            should_free_names = has_enough_unused and not self.is_disk_busy()
+            if should_free_names:
+                # Write the batch first: old records in LMDB that it replaces may use those names.
+                self._commit(to_tables=True)
+            if not self._batch.generation or (should_free_names and not self.degraded):
                 self._free_names()
-        for key in expired.provisional:
+
+        for key in result.provisional:
             self.on_provisional(key)
-        # Sums and pins have to be committed together, including those of prolonged tombstones.
+        # Checksums and pins have to be committed together, so commit what the callbacks have put,
+        # such as prolonged tombstones, before the removals.
         self.commit()
-        if expired and self.degraded is None:
-            self._commit_expired(expired)
-        return len(expired)
+        if result and self.degraded is None:
+            self._commit_expired(result)
+        return len(result)
 
     def _prolongs(self, key: SessionKey) -> bool:
+        """Return whether `on_expiring_tombstone` has prolonged the tombstone of `key`."""
         pin = self.get(key)
         return pin is not None and pin.is_tombstone and self.on_expiring_tombstone(key, pin)
 
     @fatal("the commits of the stores")
     def _commit_expired(self, expired: SweepResult) -> None:
-        """Commit a sweep's removals and retirements; restore counts and checksums if that fails."""
+        """Commit a sweep's removals and expired flags; restore counts and checksums on failure."""
         rows: PinRows = dict.fromkeys(expired.removed)
         rows.update(expired.retiring)
-        gone = [(key, self._unpack(value)) for key, value in expired.removed.items()]
-        uncounted = [pin for value in expired.uncounted if (pin := self._unpack(value)) is not None]
+        removed_pins = [(key, self._unpack(value)) for key, value in expired.removed.items()]
+        no_longer_counted = [
+            pin for value in expired.uncounted if (pin := self._unpack(value)) is not None
+        ]
 
         def count(by: int) -> None:
-            for pin in uncounted:
+            for pin in no_longer_counted:
                 self._tables.counts.change(pin, by)
-            for key, removed in gone:
-                self.buckets.flip(key, removed)
+            for key, removed in removed_pins:
+                self.buckets.flip(key, removed)  # This is an XOR, so a second call undoes it.
 
         count(-1)
         try:
@@ -1153,14 +1297,14 @@ class LmdbPins:
         for key in (*expired.removed, *(key for key, _ in expired.retiring)):
             self._recent.drop(key)
 
-    # The end -----------------------------------------------------------------------------
+    # Closing -----------------------------------------------------------------------------
 
     def close(self) -> None:
         """Commit and close; closing twice does no harm."""
         if self._is_open:
             self._is_open = False
             self._writer.finish()
-            self._retry_at = 0.0
+            self._retry_at = 0.0  # A degraded store makes a last attempt to write.
             if self._batch.generation or self._unsaved_notes:
                 self._commit(ends_journal=True)
             self.commit()
@@ -1181,7 +1325,10 @@ def _continue_after(page: list[Stored], limit: int) -> SessionKey | None:
 
 
 class IncomingTable:
-    """A copy of a peer's table: `add` its runs, then `activate` or `abandon` it."""
+    """A copy of a peer's table that is being received.
+
+    `add` each of its runs (batches of records), and then `activate` or `abandon` the copy.
+    """
 
     tables: tables.TableSet
     """The table set to which the copy is written."""
@@ -1195,7 +1342,7 @@ class IncomingTable:
         self._store = store
         self._translator = RunTranslator(store.names)
         self._waiting: list[Stored] = []
-        """The records that the disk does not have yet."""
+        """The received records that are not committed yet."""
         self._records = 0
         self._last_key = b""
         self._failure: StoreError | None = None
@@ -1205,6 +1352,7 @@ class IncomingTable:
 
         def on_committed(outcome: bool | StoreError) -> None:
             if outcome is not True:
+                # False means that LMDB's memory map was full.
                 self._failure = outcome or StoreError("the store had to grow first")
 
         store._writer.commit(create, on_committed)
@@ -1212,7 +1360,7 @@ class IncomingTable:
             raise self._failure
 
     def add(self, run: TableRun, now: float) -> None:
-        """Append a run; `now` is table time.
+        """Append the records of a run; `now` is table time, the clock by which pins expire.
 
         Appending fills every page. That takes half the time and two thirds of the space of the same
         records in any other order.
@@ -1223,19 +1371,24 @@ class IncomingTable:
         """
         records = self._translator.translate(run, now)
         keys = [self._last_key, *(key for key, _ in records)]
-        if any(before >= key for before, key in pairwise(keys)):
+        if any(previous_key >= key for previous_key, key in pairwise(keys)):
             raise WireError("packed records are not in ascending order of keys")
         if self._records + len(records) > self._store.quota.records_max:
             raise StoreError("the table has more pins than the disk has room for")
+
         self._records += len(records)
         self._last_key = keys[-1]
         self._waiting += records
+        # Give up on a slow disk before the backlog takes too much memory.
         if len(self._waiting) >= UNWRITTEN_PINS_MAX:
             self._store._refuse_if_busy()
         self._write(timeout_s=0)
 
     def _write(self, *, timeout_s: float | None) -> None:
-        """Start to commit the records that wait, once the disk has the previous ones."""
+        """Start to commit the waiting records, unless the previous commit is still running.
+
+        `timeout_s` is how long to wait for that commit: 0 for not at all, None for no limit.
+        """
         writer = self._store._writer
 
         def append(transaction: Any) -> None:
@@ -1244,7 +1397,7 @@ class IncomingTable:
         def on_committed(count: int, outcome: bool | StoreError) -> None:
             if isinstance(outcome, StoreError):
                 self._failure = outcome
-            elif outcome:
+            elif outcome:  # After False, the records stay, and are written again.
                 del self._waiting[:count]
 
         if writer.finish(timeout_s) and self._waiting and self._failure is None:

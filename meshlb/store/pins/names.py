@@ -1,12 +1,12 @@
-"""The numbers that stand for the names of pools, backends and nodes in stored pins.
+"""Interns the names of pools, backends and nodes, so that a stored pin has only their numbers.
 
-A few names recur in millions of pins, but each deployment may bring new ones. So numbers are
-collected by mark and sweep: `begin_collection` makes every name a candidate, `mark` and any use of
-`numbers` keep it, and `end_collection` frees the others. A new name gets the lowest free number.
+A few names recur in millions of pins, but each deployment may bring new ones. So unused numbers are
+garbage-collected by mark and sweep: `begin_collection` makes every name a candidate for removal,
+`mark` and any look-up in `numbers` keep it, and `end_collection` frees the other numbers. A new
+name gets the lowest free number.
 
 On disk there is a row for each number up to the highest in use, because releases up to 0.4.1 number
-the rows by their order. The *generation* changes with each commit that frees a number, which tells
-other processes to forget the names that they have read.
+the rows by their order.
 """
 
 from collections.abc import Callable, Iterable
@@ -19,6 +19,10 @@ NAMES_MAX = 65_535
 needs one more is forgotten."""
 
 GENERATION_KEY: Final = b"generation"
+"""The metadata key of a version that changes with each commit that frees a number.
+
+It tells other processes to forget the names that they have cached.
+"""
 
 _FREE: Final = "(free)"
 """The placeholder for a free number; not empty, as releases up to 0.4.1 send all rows to peers."""
@@ -30,7 +34,10 @@ def row_key(number: int) -> bytes:
 
 
 class _Numbers(dict[str, int]):
-    """The numbers that were used since the last collection began."""
+    """The number of each name that was used or marked since the last collection began.
+
+    Looking up any other name adds it, with the number that `assign` returns.
+    """
 
     __slots__ = ("_assign",)
 
@@ -46,7 +53,8 @@ class NameNumbers:
     """The number of each name in a store, or in a copy of its table.
 
     Attributes:
-        numbers: the number of each name. A new name gets one; `StoreError` if all are taken.
+        numbers: the number of each name. Looking up a new name gives it a number, or raises
+            `StoreError` if all are taken.
         has_freed: whether numbers were freed since the names were last saved.
     """
 
@@ -54,11 +62,16 @@ class NameNumbers:
         """Start with `known`, the rows on disk in the order of their numbers."""
         self._names = [_FREE if name == _FREE else name for name in known]  # One shared string.
         self.numbers = _Numbers(self._assign)
-        self.numbers.update((name, at) for at, name in enumerate(self._names) if name != _FREE)
+        self.numbers.update(
+            (name, number) for number, name in enumerate(self._names) if name != _FREE
+        )
         self.has_freed = False
         self._candidates: dict[str, int] = {}
+        """The names, with their numbers, that the running collection has not seen in use yet."""
         self._taken_below = 0
+        """Where the search for a free number starts; all lower numbers are taken."""
         self._unsaved: set[int] = set()
+        """The numbers whose rows on disk are out of date."""
 
     @classmethod
     def load(cls, stored: Iterable[tuple[bytes, bytes]]) -> Self:
@@ -74,7 +87,7 @@ class NameNumbers:
         return self._names[number]
 
     def find(self, name: str) -> int | None:
-        """Return the number of `name` if it has one, without marking it."""
+        """Return the number of `name`, or None; unlike `numbers`, this does not count as a use."""
         return self.numbers.get(name, self._candidates.get(name))
 
     def since(self, number: int, limit: int) -> list[str]:
@@ -82,15 +95,16 @@ class NameNumbers:
         return self._names[number : number + limit]
 
     def _assign(self, name: str) -> int:
+        """Return the number of a name that `numbers` lacks: its old one, or the lowest free one."""
         if name in self._candidates:
             return self._candidates.pop(name)
         try:
             number = self._names.index(_FREE, self._taken_below)
-        except ValueError:
+        except ValueError:  # There is no gap, so the list grows.
             number = self._taken_below = len(self._names)
         if number >= NAMES_MAX:
             raise StoreError(f"pins use {NAMES_MAX} names of pools, backends and nodes, the limit")
-        self._names[number : number + 1] = [name]
+        self._names[number : number + 1] = [name]  # This also appends, at the end of the list.
         self._taken_below = number + 1
         self._unsaved.add(number)
         return number
@@ -121,6 +135,8 @@ class NameNumbers:
             self._taken_below = 0
             self.has_freed = True
         self._candidates.clear()
+
+        # Free numbers at the end need no placeholder, so `save` deletes their rows.
         while self._names and self._names[-1] == _FREE:
             self._names.pop()
             self._unsaved.add(len(self._names))
@@ -128,7 +144,10 @@ class NameNumbers:
     # Saving ------------------------------------------------------------------------------
 
     def save(self, transaction: Any, table: Any, meta: Any) -> None:
-        """Write the changes, no later than any pin that uses them; then commit and call `saved`."""
+        """Write the changed names to `table`; call `saved` once `transaction` is committed.
+
+        A name has to be saved no later than any pin that uses its number.
+        """
         for number in sorted(self._unsaved):
             if number < len(self._names):
                 transaction.put(row_key(number), self._names[number].encode(), db=table)
@@ -138,7 +157,10 @@ class NameNumbers:
             transaction.put(GENERATION_KEY, b"%d" % transaction.id(), db=meta)
 
     def unsaved(self) -> dict[bytes, bytes]:
-        """Return the rows of new names, in place of `save`; not for use while `has_freed`."""
+        """Return the rows of the new names, for a commit to the journal in place of `save`.
+
+        Do not use this while `has_freed` is set, because only `save` records freed numbers.
+        """
         if not self._unsaved:
             return {}
         return {row_key(number): self._names[number].encode() for number in self._unsaved}

@@ -1,15 +1,15 @@
-"""A pin as a value in the store: 23 bytes, or 29 where the pin has an absolute end.
+"""Packs a pin (a stick-table entry) into the 23 or 29 bytes that LMDB stores for its key.
 
-    8 bytes  stamp in ms << 16 | number of the claimer's name
-    8 bytes  expiry in ms of table time << 16 | number of the pool's name
-    4 bytes  epoch
-    2 bytes  number of the backend's name; 65,535 for a tombstone
-    1 byte   key source | rank << 4 | RETIRED
-    6 bytes  end in ms of table time, only where there is one
+    bytes   0-7    stamp in ms << 16 | name number of the claimer, the node that asked for the pin
+    bytes   8-15   expiry in ms << 16 | name number of the pool
+    bytes  16-19   epoch
+    bytes  20-21   name number of the backend; 65,535 for a tombstone (an unpinned key)
+    byte   22      flags: key source | rank << 4 | `RETIRED`
+    bytes  23-28   deadline in ms, only if the pin has one
 
-All little-endian. A *retired* pin has expired and is no longer counted, but is not removed yet.
-
-The *end* is the time beyond which no use extends the pin. `names` maps numbers to names.
+All numbers are little-endian, and `NameNumbers` maps name numbers to names. Using a pin postpones
+its expiry, but not beyond the deadline, which comes from the option `max_age`. Both are in table
+time, the clock by which pins expire. See `Pin` for the other fields.
 """
 
 import struct
@@ -25,10 +25,12 @@ FORMAT = 2
 """The version of this format; every change that an older program could not read raises it."""
 
 RETIRED = 0x80
+"""The flag of a pin that the sweep has found expired: it is still stored, but not counted."""
 
 VALUE = struct.Struct("<QQIHB")
 VALUE_BYTES = VALUE.size
 END_BYTES = 6
+"""The size of the deadline, and also of the expiry."""
 TOMBSTONE = NAMES_MAX
 """The backend number that marks a tombstone."""
 _NUMBERS = struct.Struct("<H6xH10xH")
@@ -51,11 +53,11 @@ FLAGS = frozenset(
     for rank in range(len(_RANKS))
     for retired in (0, RETIRED)
 )
-"""All values that the last byte can have."""
+"""All valid values of the flags byte."""
 
 
 def pack(pin: Pin, names: NameNumbers) -> bytes:
-    """Return the value for a pin; new names get numbers.
+    """Return the bytes to store for `pin`; names that `names` lacks get numbers.
 
     Raises:
         StoreError: all numbers of names are taken.
@@ -73,37 +75,37 @@ def pack(pin: Pin, names: NameNumbers) -> bytes:
 
 
 def unpack(value: bytes, names: NameNumbers | Mapping[int, str]) -> Pin:
-    """Return the pin for a value.
+    """Return the pin that `pack` has turned into `value`.
 
     Raises:
         struct.error, IndexError: the value is damaged.
     """
-    stamp_claimer, expiry_pool, epoch, backend, flags = VALUE.unpack_from(value)
+    stamp_and_claimer, expiry_and_pool, epoch, backend, flags = VALUE.unpack_from(value)
     ends_at = NEVER
     if len(value) > VALUE_BYTES:
         ends_at = int.from_bytes(value[VALUE_BYTES:], "little") / MS_PER_S
     return Pin(
-        PoolName(names[expiry_pool & 0xFFFF]),
+        PoolName(names[expiry_and_pool & 0xFFFF]),
         NO_BACKEND if backend == TOMBSTONE else BackendName(names[backend]),
         _SOURCES[flags & _SOURCE_MASK],
         epoch,
         _RANKS[flags >> _RANK_SHIFT & _RANK_MASK],
-        stamp_claimer >> 16,
-        NodeName(names[stamp_claimer & 0xFFFF]),
-        (expiry_pool >> 16) / MS_PER_S,
+        stamp_and_claimer >> 16,
+        NodeName(names[stamp_and_claimer & 0xFFFF]),
+        (expiry_and_pool >> 16) / MS_PER_S,
         ends_at,
     )
 
 
 def is_whole(value: bytes) -> bool:
-    """Return whether a value has a length that `pack` gives; `unpack` can read all of these."""
+    """Return whether `value` has one of the two lengths that `pack` produces."""
     return len(value) in _LENGTHS
 
 
 def numbers_in(values: Iterable[bytes]) -> set[int]:
-    """Return the numbers of all names that these values refer to."""
-    kinds = {_NUMBERS.unpack_from(value) for value in values if len(value) >= VALUE_BYTES}
-    return set(chain.from_iterable(kinds)) - {TOMBSTONE}
+    """Return the numbers of all names that these packed pins refer to."""
+    combinations = {_NUMBERS.unpack_from(value) for value in values if len(value) >= VALUE_BYTES}
+    return set(chain.from_iterable(combinations)) - {TOMBSTONE}
 
 
 def packed_number(names: NameNumbers, name: str) -> bytes:
@@ -113,37 +115,39 @@ def packed_number(names: NameNumbers, name: str) -> bytes:
 
 
 def is_of(value: bytes, pool: bytes | None, backend: bytes | None) -> bool:
-    """Return whether a record has the numbers of this pool and backend; None stands for any."""
+    """Return whether a packed pin has these results of `packed_number`; None matches any."""
     return pool in (None, value[8:10]) and backend in (None, value[20:22])
 
 
 def is_retired(value: bytes) -> bool:
-    """Return whether a pin has expired and is no longer counted."""
+    """Return whether a packed pin is flagged as expired, and so is no longer counted."""
     return value[_FLAGS_AT] >= RETIRED
 
 
 def retired(value: bytes) -> bytes:
-    """Return the value, marked as retired."""
+    """Return the packed pin with the flag for expired set."""
     return value[:_FLAGS_AT] + bytes((value[_FLAGS_AT] | RETIRED,)) + value[VALUE_BYTES:]
 
 
 def postponed(value: bytes, by_ms: int) -> bytes:
-    """Return the value with its expiry postponed, and its end if it has one."""
+    """Return the packed pin with its expiry, and its deadline if any, moved by `by_ms`."""
 
-    def later(time: bytes) -> bytes:
-        at_ms = min(max(0, int.from_bytes(time, "little") + by_ms), 256**END_BYTES - 1)
-        return at_ms.to_bytes(END_BYTES, "little") if time else b""
+    def later(packed_time: bytes) -> bytes:
+        at_ms = min(max(0, int.from_bytes(packed_time, "little") + by_ms), 256**END_BYTES - 1)
+        return at_ms.to_bytes(END_BYTES, "little") if packed_time else b""
 
+    # Bytes 10 to 15 are the expiry.
     return value[:10] + later(value[10:16]) + value[16:VALUE_BYTES] + later(value[VALUE_BYTES:])
 
 
-def adds_nothing(value: bytes, to: bytes | None) -> bool:
-    """Return whether `value` is the same pin as `to`, and expires no later."""
-    return value == to or (
-        to is not None
-        and value[:10] == to[:10]
-        and value[16:_FLAGS_AT] == to[16:_FLAGS_AT]
-        and (value[_FLAGS_AT] ^ to[_FLAGS_AT]) & ~RETIRED == 0
-        and value[VALUE_BYTES:] == to[VALUE_BYTES:]
-        and int.from_bytes(value[10:16], "little") <= int.from_bytes(to[10:16], "little")
+def adds_nothing(value: bytes, other: bytes | None) -> bool:
+    """Return whether `value` is the same packed pin as `other`, and expires no later."""
+    # Everything has to be equal except the expiry (bytes 10 to 15) and the flag for expired.
+    return value == other or (
+        other is not None
+        and value[:10] == other[:10]
+        and value[16:_FLAGS_AT] == other[16:_FLAGS_AT]
+        and (value[_FLAGS_AT] ^ other[_FLAGS_AT]) & ~RETIRED == 0
+        and value[VALUE_BYTES:] == other[VALUE_BYTES:]
+        and int.from_bytes(value[10:16], "little") <= int.from_bytes(other[10:16], "little")
     )

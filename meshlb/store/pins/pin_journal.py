@@ -1,18 +1,20 @@
 """The write-ahead log of pins, which saves LMDB from rewriting pages for each new session.
 
-Each commit appends one *group*. Its rows also stay in memory, in a `PinBatch`, until enough have
-gathered to be written to the LMDB tables. A group is a MessagePack array. Its maps hold new rows,
-not differences, so a group may be applied to tables that have it already:
+Each commit appends one entry to the journal. Its rows also stay in memory, in a `PinBatch`, until
+there are enough for a checkpoint, which writes them to the LMDB tables.
 
-    pins      key: value as in `packing`, or nil if the record was removed
-    names     key: value, as in the table of that name
-    counts    the same
-    notes     the same, for the table `meta`
-    checksums number of a bucket: its checksum
-    flushed   how many groups were on the disk when this one was written
+An entry is a MessagePack array. Its maps hold whole rows, not differences, so an entry may be
+applied to tables that have it already:
 
-Nobody waits for a flush, so a power cut may keep a group and lose an earlier one. The journal then
-ends at that gap. It is damaged only if a later group says that the missing one was flushed.
+    pins       session key: pin as in `packing`, or nil if the record was removed
+    names      rows of the LMDB table `names`
+    counts     rows of the LMDB table `counts`
+    metadata   rows of the LMDB table `meta`
+    checksums  number of a bucket (a range of keys): its checksum
+    flushed    how many entries were on the disk when this one was written
+
+Nobody waits for a flush, so a power cut may keep an entry and lose an earlier one. The journal then
+ends at that gap. It is damaged only if a later entry says that the missing one was flushed.
 
 Decision: docs/adr/0086-pins-go-to-a-journal.md.
 """
@@ -30,43 +32,53 @@ from meshlb.store.journal import Journal, check_end, file_of, gap_before, number
 
 BATCH_PINS_MIN = 8_192
 BATCH_PINS_MAX: Final = 262_144
-"""The number of changed records that fills a batch. Each takes 180 bytes in every process."""
+"""The most changed records that a batch collects. Each takes 180 bytes in every process."""
 
 ROOM_BYTES_PER_PIN: Final = 400
-"""The size of the sparse file for each record of a batch; a group with one pin takes about 100."""
+"""The space in the sparse journal file for each record of a batch; a lone pin takes about 100."""
 
 FILLED_MAX: Final = 0.3
-"""How full the file gets before the batch goes to LMDB. The rest is for the commits meanwhile."""
+"""How full the journal gets before a checkpoint; the rest is for commits during the checkpoint."""
 
 Rows = dict[bytes, bytes]
+"""Rows of an LMDB table, by key."""
 PinRows = dict[bytes, bytes | None]
+"""Packed pins by session key; None stands for a record that was removed."""
 
 _packer = msgpack.Packer()
 
 
 def batch_pins(live_pins: int, records_max: int) -> int:
-    """Return the size of a batch for a table, on a disk with room for `records_max`.
+    """Return how many changed records a batch collects before it is written to LMDB.
 
     Keys are hashes, so each batch rewrites nearly all pages, and has to grow with the table. A pin
     changes about three times in its life, but for large tables saving memory matters more.
+
+    Args:
+        live_pins: the size of the table.
+        records_max: how many records the disk has space for.
     """
     wanted = max(BATCH_PINS_MIN, min(2 * live_pins, BATCH_PINS_MAX // 4), live_pins // 2)
     return min(wanted, BATCH_PINS_MAX, records_max // 8)
 
 
-def unpack_group(group: bytes) -> tuple[PinRows, Rows, Rows, Rows, dict[int, int], int]:
-    """Return the parts of a group."""
-    return msgpack.unpackb(group, strict_map_key=False, use_list=False)  # type: ignore[no-any-return]  # untyped
+def unpack_group(payload: bytes) -> tuple[PinRows, Rows, Rows, Rows, dict[int, int], int]:
+    """Return pins, names, counts, metadata, checksums and flushed count of a journal entry."""
+    return msgpack.unpackb(payload, strict_map_key=False, use_list=False)  # type: ignore[no-any-return]  # untyped
 
 
 class PinBatch:
-    """The latest rows in one generation of the journal.
+    """The latest rows in one generation of the journal, kept in memory until LMDB has them.
+
+    A generation is one pass through a journal file, from its start to the next checkpoint.
 
     Attributes:
-        generation: empty if the tables have everything.
-        pins, names, counts, notes: the rows that the tables lack.
-        groups, flushed: how many groups were written, and how many of them are on the disk.
-        written_upto: the last key that the tables have got; None until that has begun.
+        generation: the id of that generation; empty if no journal is in use.
+        pins, names, counts, notes: the rows that LMDB lacks; the last are those of the table
+            `meta`.
+        groups: how many entries were written to the journal.
+        flushed: how many of those entries are known to be on the disk.
+        written_upto: the last key that the checkpoint has written to LMDB; None until it begins.
     """
 
     def __init__(self, generation: bytes = b"") -> None:
@@ -82,7 +94,10 @@ class PinBatch:
 
     @classmethod
     def load(cls, directory: Path, generation: bytes) -> tuple[Self, dict[int, int]]:
-        """Read the journal of a store that was not closed; also return the changed checksums.
+        """Read the journal of a store that was not closed.
+
+        Returns:
+            The batch, and the new checksums of the buckets that it has changed.
 
         Raises:
             UnusableStoreError: the journal is damaged.
@@ -93,11 +108,12 @@ class PinBatch:
         if not generation:
             return batch, all_checksums
         check_end(directory, file_of(generation), contents=PINS)
-        for number, group in numbered_groups(directory, generation):
-            pins, names, counts, notes, checksums, flushed = unpack_group(group)
+        for number, payload in numbered_groups(directory, generation):
+            pins, names, counts, metadata, checksums, flushed = unpack_group(payload)
             if number == batch.groups:
-                batch._add(pins, names, counts, notes)
+                batch._add(pins, names, counts, metadata)
                 all_checksums |= checksums
+            # Entries after a gap are ignored, unless they show that the lost one had been flushed.
             elif flushed > batch.groups:
                 raise gap_before(number, directory, contents=PINS)
         return batch, all_checksums
@@ -105,31 +121,35 @@ class PinBatch:
     def append(
         self, journal: Journal, rows: tuple[PinRows, Rows, Rows, Rows], checksums: dict[int, int]
     ) -> bool:
-        """Write pins, names, counts, notes and checksums as one group; return False on failure."""
-        group = _packer.pack((*rows, checksums, self.flushed))
-        if not journal.has_room(len(group)) or journal.write(group) is not None:
+        """Write one entry to `journal`, and add it to this batch; return False on failure.
+
+        `rows` has the changed pins, names, counts and metadata.
+        """
+        payload = _packer.pack((*rows, checksums, self.flushed))
+        if not journal.has_room(len(payload)) or journal.write(payload) is not None:
             return False
         self._add(*rows)
         return True
 
-    def _add(self, pins: PinRows, names: Rows, counts: Rows, notes: Rows) -> None:
+    def _add(self, pins: PinRows, names: Rows, counts: Rows, metadata: Rows) -> None:
         self.pins |= pins
         self.counts |= counts
-        if names or notes:
+        if names or metadata:
             self.names |= names
-            self.notes |= notes
+            self.notes |= metadata
         self.groups += 1
 
     def between(self, after: bytes | None, upto: bytes | None, limit: int) -> PinRows:
-        """Return at most `limit` rows after one key and up to another, in order."""
+        """Return up to `limit` pins with `after` < key <= `upto`, in order; None is no bound."""
         pins = self.pins
+        # Dicts keep the order of insertion, so the keys that are not sorted yet are the last ones.
         self._keys.update(islice(reversed(pins), len(pins) - len(self._keys)))
         keys: Iterator[bytes] = self._keys.irange(after, upto, inclusive=(False, True))
         return {key: pins[key] for key in islice(keys, limit)}
 
     def forget(self, rows: PinRows) -> None:
-        """Drop `rows`, which the tables now have, except those that have changed since."""
-        self.between(None, None, 0)  # This brings the keys up to date.
+        """Drop `rows`, which LMDB now has, except those that have changed again since."""
+        self.between(None, None, 0)  # This only brings `_keys` up to date.
         for key, value in rows.items():
             if self.pins[key] is value:
                 del self.pins[key]

@@ -1,19 +1,24 @@
-"""Reads the pins of a running node in its workers, without locks or messages.
+"""Lets worker processes read the stick table of their node, without locks or messages.
 
-`PinReader` is a read-only view of the environment that `LmdbPins` writes, with every committed pin
-and no other. No read transaction stays open between two look-ups, because a reader that sleeps or
-is stopped would keep the writer from reusing old pages.
+`PinReader` is a read-only view of the store that `LmdbPins` writes in the main process. It sees
+exactly the committed pins. No read transaction stays open between two look-ups, because a reader
+that sleeps or is stopped would keep the writer from reusing old pages.
 
-A decoded record is cached together with its bytes. While `changes` returns the same number, not
-even the bytes are read again, so the writer has to count a commit before it tells anybody about it.
-Names are read in the same transaction as their record, because their numbers are reused.
+The writer counts its commits in shared memory, and a decoded pin is cached with that count and with
+its packed bytes. While the count is unchanged, not even the bytes are read again, so the writer has
+to count a commit before it announces it to anybody. A pin refers to names by numbers, which are
+reused, so names are read in the same transaction as their pin.
 
-Rows from the journal are kept in memory, and take precedence over the tables. The journal is read
-first: if the LMDB transaction then still has the same generation, no group was overwritten. The
-journal is not mapped: the kernel copies it, and each group has a checksum. On a processor that
-reorders reads, `changes` has to be a barrier, because LMDB finds its latest commit without one.
+Rows from the write-ahead journal are kept in memory, and take precedence over LMDB. The writer
+restarts the journal after each checkpoint, with a new id, the generation, which it also stores in
+LMDB. So the journal is read first: if an LMDB transaction then still has the same generation, no
+entry was overwritten. The journal is not memory-mapped: the kernel copies it, and each entry has a
+checksum.
 
-For one thread only.
+On a processor that reorders reads, reading the commit count has to be a memory barrier, because
+LMDB finds its latest commit without one.
+
+Use a reader from one thread only.
 """
 
 import contextlib
@@ -37,11 +42,11 @@ from meshlb.store.pins.packing import numbers_in, unpack
 from meshlb.store.pins.pin_journal import PinRows, Rows, unpack_group
 
 REMEMBERED_PINS_MAX: Final = 65_536
-"""The pins used lately that are cached in decoded form."""
+"""The most recently used pins that are cached in decoded form."""
 
 
 class _CachedRecord:
-    """A record as it was last read."""
+    """A decoded pin, its packed bytes, and the writer's commit count when they were last read."""
 
     __slots__ = ("change", "pin", "value")
 
@@ -67,8 +72,8 @@ class PinReader:
             directory: the directory of the store.
             changes: returns the number of the writer's commits; None if nobody counts them, so that
                 each look-up reads the store.
-            readers: the number of the table of readers that the writer uses (`lock_file`); 0 if it
-                is unknown.
+            readers: the id of the LMDB reader table that the writer uses (see `lock_file`); 0 if
+                it is unknown.
 
         Raises:
             StoreError: there is no such store, or it cannot be read.
@@ -77,11 +82,13 @@ class PinReader:
         self._recent: RecentCache[SessionKey, _CachedRecord] = RecentCache(REMEMBERED_PINS_MAX)
         self._names: dict[int, str] = {}
         self._generation: bytes | None = None
+        """The version of the name numbers to which `_names` and the cached pins belong."""
         self._pins: dict[int, Any] = {}
+        """LMDB's handles for the table of pins, by the number of their `tables.TableSet`."""
         self._journaled: PinRows = {}
         self._journaled_names: Rows = {}
         self._followed = -1
-        """The number of commits at which the journal was last read."""
+        """The commit count at which the journal was last read; -1 if it has to be read again."""
         try:
             self._lmdb = lmdb.open(
                 str(directory),
@@ -95,16 +102,18 @@ class PinReader:
         except lmdb.Error as error:
             raise StoreError(f"the store in {directory} cannot be read: {error}") from error
         if readers not in (0, number(directory)):
-            # The writer would reuse pages while they are read here.
+            # The writer would not know of this reader, and would reuse pages while they are read
+            # here.
             self._lmdb.close()
             reason = "its table of readers was removed from /dev/shm"
             raise StoreError(f"the store in {directory} cannot be read: {reason}")
+
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(self._lmdb.close)
             try:
                 self._tail = JournalTail(directory)
                 on_failure.callback(self._tail.close)
-                self._begin_after_journal(-1).abort()
+                self._begin_after_journal(-1).abort()  # This loads the journal so far.
             except (lmdb.Error, OSError) as error:
                 raise StoreError(f"the journal in {directory} cannot be read: {error}") from error
             on_failure.pop_all()
@@ -120,63 +129,71 @@ class PinReader:
         Raises:
             StoreError: the store cannot be read.
         """
-        change = -1 if self._changes is None else self._changes()
+        # If nobody counts commits, -1 makes every cache entry count as stale.
+        commit_count = -1 if self._changes is None else self._changes()
         cached = self._recent.get(key)
-        if cached is not None and cached.change == change >= 0:
+        if cached is not None and cached.change == commit_count >= 0:
             return cached.pin
-        return self._read(key, change, cached)
+        return self._read(key, commit_count, cached)
 
     def catch_up(self) -> None:
         """Read what is new in the journal, so that a look-up after a pause has little to do."""
-        if self._changes is not None and (change := self._changes()) != self._followed:
+        if self._changes is not None and (commit_count := self._changes()) != self._followed:
             with contextlib.suppress(lmdb.Error, OSError):  # The next look-up reports it.
-                self._begin_after_journal(change).abort()
+                self._begin_after_journal(commit_count).abort()
 
     def close(self) -> None:
         """Close the view; the store stays as it is."""
         self._tail.close()
         self._lmdb.close()
 
-    def _read(self, key: SessionKey, change: int, cached: _CachedRecord | None) -> Pin | None:
+    def _read(self, key: SessionKey, commit_count: int, cached: _CachedRecord | None) -> Pin | None:
+        """Read the pin of `key` from the journal or LMDB; reuse `cached` if it is unchanged."""
         try:
-            transaction = self._begin_after_journal(change)
+            transaction = self._begin_after_journal(commit_count)
             try:
-                number = tables.number_used(transaction, self._meta)
-                table = self._pins.get(number)
+                set_number = tables.number_used(transaction, self._meta)
+                table = self._pins.get(set_number)
                 if table is not None:
                     rows = self._journaled
                     value = rows[key] if key in rows else transaction.get(key, db=table)
                     if value is None:
                         return None
                     if self._check_names(transaction) and cached and cached.value == value:
-                        cached.change = change
+                        cached.change = commit_count
                         return cached.pin
                     if (pin := self._unpack(transaction, value)) is not None:
-                        self._recent.put(key, _CachedRecord(change, value, pin))
+                        self._recent.put(key, _CachedRecord(commit_count, value, pin))
                     return pin
             finally:
                 transaction.abort()
-            # A copy has replaced the table, and has to be opened outside of a transaction.
-            self._pins[number] = self._lmdb.open_db(tables.pins_name(number), create=False)
+            # The table has no handle yet: this is the first read, or a peer's copy has replaced the
+            # table. It has to be opened outside of a transaction, and then the read is repeated.
+            self._pins[set_number] = self._lmdb.open_db(tables.pins_name(set_number), create=False)
         except lmdb.NotFoundError:
             return None  # The table was dropped meanwhile; the next look-up finds the one in use.
         except (lmdb.Error, OSError) as error:
             raise StoreError(f"the store cannot be read: {error}") from error
-        return self._read(key, change, cached)
+        return self._read(key, commit_count, cached)
 
-    def _begin_after_journal(self, change: int) -> Any:
-        """Read the journal up to commit `change`, and return a transaction that belongs to it."""
+    def _begin_after_journal(self, commit_count: int) -> Any:
+        """Read what is new in the journal, and return an LMDB transaction of the same generation.
+
+        The journal is not read again if `commit_count` is the same as last time, unless it is -1.
+        """
         while True:
-            if change != self._followed or change < 0:
-                for group in self._tail.read():
-                    pins, names, *_ = unpack_group(group)
+            if commit_count != self._followed or commit_count < 0:
+                for payload in self._tail.read():
+                    pins, names, *_ = unpack_group(payload)
                     self._journaled |= pins
                     self._journaled_names |= names
-                self._followed = change
+                self._followed = commit_count
             transaction = self._begin()
             generation, _ = tables.journal_named(transaction, self._meta)
             if generation == self._tail.generation:
                 return transaction
+
+            # The writer has restarted the journal, so LMDB has all rows of the previous one.
             transaction.abort()
             self._tail.begin(generation)
             self._journaled = {}
@@ -188,31 +205,34 @@ class PinReader:
             return self._lmdb.begin()
         except lmdb.MapResizedError:
             self._lmdb.set_mapsize(0)  # This takes over the size that the writer has set.
-            self._open_tables()  # See `Environment.on_reopened`.
+            self._open_tables()  # py-lmdb forgets open tables when the map grows.
             return self._lmdb.begin()
 
     def _check_names(self, transaction: Any) -> bool:
-        """Return whether numbers still mean the same names; if not, forget all that was decoded."""
-        generation = transaction.get(GENERATION_KEY, db=self._meta)
-        if generation == self._generation:
+        """Return whether the cached names are still valid; if not, clear all caches."""
+        names_version = transaction.get(GENERATION_KEY, db=self._meta)
+        if names_version == self._generation:
             return True
-        self._generation = generation
+        self._generation = names_version
         self._names.clear()
         self._recent = RecentCache(REMEMBERED_PINS_MAX)
         return False
 
     def _unpack(self, transaction: Any, value: bytes) -> Pin | None:
+        """Decode a packed pin, and load any names that are not cached; None if it is damaged."""
         try:
             return unpack(value, self._names)
         except (struct.error, IndexError):
             return None
-        except KeyError:
-            for each in numbers_in([value]):
-                row = row_key(each)
-                name = self._journaled_names.get(row) or transaction.get(row, db=self._names_table)
+        except KeyError:  # One of the pin's names is not cached yet.
+            for name_number in numbers_in([value]):
+                name_key = row_key(name_number)
+                name = self._journaled_names.get(name_key) or transaction.get(
+                    name_key, db=self._names_table
+                )
                 if name is None:
                     return None
-                self._names[each] = name.decode()
+                self._names[name_number] = name.decode()
         try:
             return unpack(value, self._names)
         except LookupError:

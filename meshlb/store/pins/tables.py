@@ -1,15 +1,15 @@
-"""The tables of the store: pins, and the counts and checksums that belong to them.
+"""The LMDB tables that hold the stick table: pins, counts per backend, and checksums.
 
-A *set* is one stick table with its counts and checksums. There are names for two sets, so that a
-copy of a peer's table can be written next to the set in use, and replace it in one step. The
-replaced set is kept until it has been merged into the copy, also over a restart. Anything else that
-is found next to the set in use at the start is an unfinished copy, and is dropped.
+These three tables form a `TableSet`. A store can have two sets, numbered 0 and 1, so that a copy of
+a peer's stick table can be written next to the set in use, and replace it in one step. The replaced
+set is kept until it has been merged into the copy, even across a restart. Any other second set that
+is found at the start is an unfinished copy, and is dropped.
 
-The *counts* are the live pins of each backend. The checksums are those of key ranges
-(*buckets*), by which nodes compare tables. They are stored as a base with all checksums, followed
-by the changes of each commit in order. So a commit costs one small value at the end of a table,
-rather than one at a random place for each pin. Once as many checksums have changed as the base has,
-a new base replaces it. If a store has no base, all its records are summed up again.
+Nodes compare their stick tables by the checksums of buckets, which are ranges of keys. The
+checksums are stored as a snapshot of all of them, followed by one row for each commit with those
+that it changed. So a commit costs one small row at the end of a table, rather than a write at a
+random position for each pin. Once the changes outnumber the buckets, a new snapshot replaces them.
+If a store has no snapshot, the checksums are computed again from all records.
 """
 
 import contextlib
@@ -38,6 +38,7 @@ class PinCounts:
     def __init__(self) -> None:
         self._counts: dict[BackendId, int] = {}
         self._changed: set[BackendId] = set()
+        """The backends whose count on disk is out of date."""
 
     @classmethod
     def load(cls, rows: Iterable[tuple[bytes, bytes]], names: NameNumbers) -> Self:
@@ -51,6 +52,7 @@ class PinCounts:
         for key, count in rows:
             if count == b"0":
                 continue
+            # A key consists of the name numbers of pool and backend, two bytes each.
             pool = PoolName(names[int.from_bytes(key[:2], "big")])
             backend = BackendName(names[int.from_bytes(key[2:], "big")])
             counts._counts[pool, backend] = int(count)
@@ -69,7 +71,7 @@ class PinCounts:
         return self._counts.get(backend, 0)
 
     def change(self, pin: Pin, by: int) -> None:
-        """Count `by` more pins like this one; tombstones are not counted."""
+        """Add `by` to the count of the pin's backend; a tombstone is not counted."""
         if not pin.backend:
             return
         backend = (pin.pool, pin.backend)
@@ -77,11 +79,11 @@ class PinCounts:
         self._changed.add(backend)
 
     def add_numbered(self, counts: Mapping[tuple[int, int], int], names: NameNumbers) -> None:
-        """Add counts whose keys are the numbers of pools and backends."""
+        """Add `counts`, whose keys are the name numbers of a pool and a backend."""
         for (pool, backend), count in counts.items():
-            name = (PoolName(names[pool]), BackendName(names[backend]))
-            self._counts[name] = self._counts.get(name, 0) + count
-            self._changed.add(name)
+            backend_id = (PoolName(names[pool]), BackendName(names[backend]))
+            self._counts[backend_id] = self._counts.get(backend_id, 0) + count
+            self._changed.add(backend_id)
 
     @property
     def is_saved(self) -> bool:
@@ -91,11 +93,12 @@ class PinCounts:
     def unsaved(self, names: NameNumbers) -> dict[bytes, bytes]:
         """Return the rows to write: the counts that have changed since they were last written."""
         rows = {}
-        for changed in self._changed:
-            pool, backend = changed
-            if None not in (names.find(pool), names.find(backend)):  # Otherwise no pin was written.
+        for backend_id in self._changed:
+            pool, backend = backend_id
+            # If a name has no number, no pin of that backend has been written.
+            if None not in (names.find(pool), names.find(backend)):
                 key = names.numbers[pool] << 16 | names.numbers[backend]
-                rows[key.to_bytes(4, "big")] = b"%d" % self._counts[changed]
+                rows[key.to_bytes(4, "big")] = b"%d" % self._counts[backend_id]
         return rows
 
     def reset(self) -> None:
@@ -118,48 +121,57 @@ class PinCounts:
 
 SUM_BYTES: Final = 8
 CHANGES_MAX: Final = BUCKETS
-"""After so many changed checksums a new base is written: as many as the base has."""
+"""How many changed checksums may follow a snapshot before a new snapshot is written."""
 
 _BASE_KEY: Final = bytes(4)
+"""The key of the snapshot of all checksums. Later rows have the numbers of their commits."""
 _CHANGE = struct.Struct("<HQ")
+"""One changed checksum: the number of its bucket, and its new value."""
 
 
+# The keys of the table `meta`.
 _FORMAT_KEY: Final = b"format"
 _SET_KEY: Final = b"set"
+"""The key of the number of the table set in use."""
 _BEFORE_KEY: Final = b"before"
+"""A key that exists while the other table set is a replaced one, which is still to be merged."""
 _SETS: Final = (b"", b".2")
 _JOURNAL_KEY: Final = b"journal"
 _JOURNAL: Final = struct.Struct(f"<{GENERATION_BYTES}sI")
-"""The generation of the journal, and its number of groups when the tables were last written."""
+"""The journal's generation (its id), and its number of entries when LMDB was last written."""
 
 _NOT_CLOSED: Final = (
     b" - a newer meshlb has left pins in the file `journal` of data_dir. Start and stop that"
     b" version once; or move data.mdb away, and the pins come back from the other nodes"
 )
-"""Appended to the stored set number while there is a journal. Releases up to 0.4.1 then exit, and
-quote up to 200 characters of it. A new format number might make them set the store aside instead.
+"""A text that is appended to the stored set number while the store needs its journal.
+
+Releases up to 0.4.1, which know no journal, then cannot parse the number. They exit, and quote up
+to 200 characters of it. A new format number might make them set the store aside instead.
 """
 
 _NEEDS_BRIDGE: Final = b"!"
-"""Put before the set number while the journal is in the bridge file, so that releases up to 0.5.0
-exit too; they would read the other file, and silently lose pins."""
+"""A prefix of the stored set number while the journal is in its second file, `journal.bridge`.
+
+It makes releases up to 0.5.0 exit too; they would read the first file, and silently lose pins.
+"""
 
 
 class _Written(NamedTuple):
-    """What was written after the base of the checksums."""
+    """How much was written to the table of checksums since its snapshot."""
 
     commits: int
     checksums: int
-    """The number of changed checksums; more than `CHANGES_MAX` if there is no base."""
+    """The number of changed checksums; more than `CHANGES_MAX` if a new snapshot is needed."""
 
 
 class TableSet:
     """One stick table on disk.
 
     Attributes:
-        number: which of the two sets it is.
-        pins: LMDB's handle for the pins.
-        counts: the number of live pins.
+        number: which of the store's two table sets this is, 0 or 1.
+        pins: LMDB's handle for the table of pins.
+        counts: the number of live pins of each backend.
     """
 
     def __init__(self, number: int, pins: Any, counts: Any, checksums: Any) -> None:
@@ -169,6 +181,8 @@ class TableSet:
         self.counts = PinCounts()
         self._counts_table = counts
         self._checksums_table = checksums
+        # The first is as of the last commit, the second as of the last `save`. Both begin above the
+        # limit, so that the first `save` of a new set writes a snapshot.
         self._written = self._writing = _Written(commits=0, checksums=CHANGES_MAX + 1)
 
     def reopen(self, environment: Any) -> None:
@@ -183,24 +197,27 @@ class TableSet:
     ) -> Iterable[int]:
         """Read the counts, and return the buckets' checksums; compute them if they are missing.
 
-        `counts` has the rows that are only in the journal.
+        `counts` has the rows of the counts that are only in the journal so far.
 
         Raises:
             ValueError, IndexError, struct.error: they are damaged.
         """
         rows = {**dict(iter(transaction.cursor(self._counts_table))), **counts}
         self.counts = PinCounts.load(rows.items(), names)
-        base = transaction.get(_BASE_KEY, db=self._checksums_table)
-        if base is None or len(base) != SUM_BYTES * BUCKETS:
+
+        snapshot = transaction.get(_BASE_KEY, db=self._checksums_table)
+        if snapshot is None or len(snapshot) != SUM_BYTES * BUCKETS:
             return summed_up(transaction.cursor(self.pins), names)
-        checksums = array("Q", base)
+
+        # Replay the changes on top of the snapshot.
+        checksums = array("Q", snapshot)
         commits = 0
         changes = 0
-        for key, changed in transaction.cursor(self._checksums_table):
+        for key, packed_changes in transaction.cursor(self._checksums_table):
             if key != _BASE_KEY:
                 commits = int.from_bytes(key, "big")
-                for bucket, total in _CHANGE.iter_unpack(changed):
-                    checksums[bucket] = total
+                for bucket, checksum in _CHANGE.iter_unpack(packed_changes):
+                    checksums[bucket] = checksum
                     changes += 1
         self._written = _Written(commits, changes)
         return checksums
@@ -210,41 +227,43 @@ class TableSet:
     ) -> None:
         """Write the changed counts and checksums; call `saved` once that is committed.
 
-        `without` has the checksums of the pins that are in `buckets` but not on disk.
+        `without` has, by bucket, the checksums of the pins that are only in memory. `buckets`
+        includes those pins, so XOR removes them from the checksums that are saved.
         """
         for key, count in self.counts.unsaved(names).items():
             transaction.put(key, count, db=self._counts_table)
+
         commits, changes = self._written
         changes += len(buckets.changed)
-        if changes > CHANGES_MAX:
+        if changes > CHANGES_MAX:  # Replace all rows by a new snapshot.
             commits = changes = 0
             transaction.drop(self._checksums_table, delete=False)
-            base = array("Q", buckets.packed())
-            for bucket, part in without.items():
-                base[bucket] ^= part
-            transaction.put(_BASE_KEY, base.tobytes(), db=self._checksums_table)
+            snapshot = array("Q", buckets.packed())
+            for bucket, checksum_in_memory in without.items():
+                snapshot[bucket] ^= checksum_in_memory
+            transaction.put(_BASE_KEY, snapshot.tobytes(), db=self._checksums_table)
         elif buckets.changed:
             commits += 1
-            changed = [
+            packed_changes = [
                 _CHANGE.pack(bucket, buckets.checksum_of(bucket) ^ without.get(bucket, 0))
                 for bucket in buckets.changed
             ]
             key = commits.to_bytes(4, "big")
-            transaction.put(key, b"".join(changed), append=True, db=self._checksums_table)
+            transaction.put(key, b"".join(packed_changes), append=True, db=self._checksums_table)
         self._writing = _Written(commits, changes)
 
     def absorb(self, transaction: Any, counts: Mapping[bytes, bytes]) -> None:
-        """Write the counts of a journal, and make the next `save` write all checksums."""
+        """Write the `counts` from the journal, and make the next `save` write all checksums."""
         transaction.cursor(self._counts_table).putmulti(counts.items())
         self._written = _Written(commits=0, checksums=CHANGES_MAX + 1)
 
     def put(self, transaction: Any, rows: Mapping[bytes, bytes | None]) -> None:
         """Write records, and remove those whose value is None."""
-        kept = sorted(row for row in rows.items() if row[1] is not None)
-        if len(kept) < len(rows):
+        rows_to_write = sorted(row for row in rows.items() if row[1] is not None)
+        if len(rows_to_write) < len(rows):
             for key in [key for key, value in rows.items() if value is None]:
                 transaction.delete(key, db=self.pins)
-        transaction.cursor(self.pins).putmulti(kept)
+        transaction.cursor(self.pins).putmulti(rows_to_write)
 
     def drop_empty_counts(self, transaction: Any) -> None:
         """Remove the rows of backends without pins, whose numbers may have been freed."""
@@ -259,7 +278,7 @@ class TableSet:
 
 
 def check_format(transaction: Any, meta: Any, directory: Path) -> None:
-    """Check the format of the store in `directory`; a new store gets that of this program.
+    """Check the format version of the store in `directory`; a new store gets this program's.
 
     Raises:
         UnusableStoreError: this program cannot read the format.
@@ -275,25 +294,32 @@ def check_format(transaction: Any, meta: Any, directory: Path) -> None:
 
 
 def number_used(transaction: Any, meta: Any) -> int:
-    """Return the number of the set in use."""
+    """Return the number of the table set in use, 0 or 1."""
     stored = transaction.get(_SET_KEY, b"0", db=meta).removeprefix(_NEEDS_BRIDGE)
-    return int(stored[:1]) % len(_SETS)
+    return int(stored[:1]) % len(_SETS)  # The digit may be followed by `_NOT_CLOSED`.
 
 
 def journal_named(transaction: Any, meta: Any) -> tuple[bytes, int]:
-    """Return the (generation, groups) that `name_journal` has saved; may raise struct.error."""
-    named = transaction.get(_JOURNAL_KEY, db=meta)
-    return (b"", 0) if named is None else _JOURNAL.unpack(named)
+    """Return the journal's generation and entry count, as `name_journal` has saved them.
+
+    The generation is empty if the store needs no journal. Damage raises struct.error.
+    """
+    stored = transaction.get(_JOURNAL_KEY, db=meta)
+    return (b"", 0) if stored is None else _JOURNAL.unpack(stored)
 
 
-def name_journal(transaction: Any, meta: Any, generation: bytes, groups: int = 0) -> None:
-    """Save which generation of the journal the tables need; empty for none."""
+def name_journal(transaction: Any, meta: Any, generation: bytes, entry_count: int = 0) -> None:
+    """Save which generation of the journal the store needs; empty if it needs none.
+
+    `entry_count` says how many entries the journal had when this transaction was written.
+    """
+    # The set number is decorated so that releases which cannot read this journal refuse the store.
     number = b"%d" % number_used(transaction, meta)
     if file_of(generation) == BRIDGE:
         number = _NEEDS_BRIDGE + number
     transaction.put(_SET_KEY, number + _NOT_CLOSED if generation else number, db=meta)
     if generation:
-        transaction.put(_JOURNAL_KEY, _JOURNAL.pack(generation, groups), db=meta)
+        transaction.put(_JOURNAL_KEY, _JOURNAL.pack(generation, entry_count), db=meta)
     else:
         transaction.delete(_JOURNAL_KEY, db=meta)
 
@@ -304,36 +330,36 @@ def pins_name(number: int) -> bytes:
 
 
 def open_used(environment: Any, transaction: Any, meta: Any) -> tuple[TableSet, TableSet | None]:
-    """Open the set in use, and the one that it has replaced if that is still needed."""
+    """Open the table set in use, and the one that it has replaced if that is still needed."""
     number = number_used(transaction, meta)
-    before = None
+    replaced_set = None
     if transaction.get(_BEFORE_KEY, db=meta) is not None:
-        before = _open(environment, transaction, 1 - number)
-    else:
+        replaced_set = _open(environment, transaction, 1 - number)
+    else:  # Anything there is an unfinished copy.
         drop(environment, transaction, 1 - number)
-    return _open(environment, transaction, number), before
+    return _open(environment, transaction, number), replaced_set
 
 
 def create_other(environment: Any, transaction: Any, used: TableSet) -> TableSet:
-    """Create an empty set next to the one in use."""
+    """Create an empty table set next to the one in use."""
     drop(environment, transaction, 1 - used.number)
     return _open(environment, transaction, 1 - used.number)
 
 
-def activate(transaction: Any, meta: Any, tables: TableSet) -> None:
-    """Put `tables` in use; the replaced set is kept until `drop_replaced`."""
-    transaction.put(_SET_KEY, b"%d" % tables.number, db=meta)
+def activate(transaction: Any, meta: Any, table_set: TableSet) -> None:
+    """Make `table_set` the set in use; the replaced set is kept until `drop_replaced`."""
+    transaction.put(_SET_KEY, b"%d" % table_set.number, db=meta)
     transaction.put(_BEFORE_KEY, b"", db=meta)
 
 
 def drop_replaced(environment: Any, transaction: Any, meta: Any, before: TableSet) -> None:
-    """Drop the set that was replaced."""
+    """Drop the table set that a peer's copy has replaced."""
     transaction.delete(_BEFORE_KEY, db=meta)
     drop(environment, transaction, before.number)
 
 
 def drop(environment: Any, transaction: Any, number: int) -> None:
-    """Remove a set, if there is one."""
+    """Delete the table set with this number, if it exists."""
     for name in _names(number):
         try:
             table = environment.open_db(name, txn=transaction, create=False)
@@ -351,4 +377,5 @@ def _open(environment: Any, transaction: Any, number: int) -> TableSet:
 
 def _names(number: int) -> tuple[bytes, bytes, bytes]:
     suffix = _SETS[number]
+    """Return the names of the LMDB tables of a set: pins, counts and checksums."""
     return b"pins" + suffix, b"counts" + suffix, b"sums" + suffix

@@ -1,9 +1,11 @@
-"""Remembers through a restart that the stored values lack writes which other nodes have confirmed.
+"""Remembers across a restart whether the stored values are behind or ahead of other nodes'.
 
-That mostly happens because the disk is full. So the mark is an empty file that is created in
-advance, and renamed from `not-behind` to `behind`, which needs no space.
+The values are behind if they lack writes that other nodes have confirmed. That mostly happens
+because the disk is full. So the mark is an empty file that is created in advance, and renamed from
+`not-behind` to `behind`, which needs no space.
 
-The file `ahead` says that the other nodes may lack writes, so they cannot replace a damaged store.
+The file `ahead` says that the other nodes may lack writes which this node has. Their values then
+cannot replace this store if it is damaged.
 """
 
 import os
@@ -16,30 +18,33 @@ from meshlb.store.journal import JOURNAL
 
 AHEAD: Final = "ahead"
 _NAMES: Final = {True: "behind", False: "not-behind"}
+"""The name of the mark's file, by whether the values are behind."""
 
 
 def is_marked_behind(directory: Path) -> bool:
-    """Return whether the values in `directory` have the mark."""
+    """Return whether the values in `directory` are marked as lacking confirmed writes."""
     return (directory / _NAMES[True]).exists()
 
 
 def mark_behind(directory: Path, *, is_behind: bool) -> None:
-    """Set or remove the mark, unless the disk refuses even that."""
-    before = directory / _NAMES[not is_behind]
-    after = directory / _NAMES[is_behind]
+    """Set or remove the mark `behind`; errors of the disk are ignored."""
+    old_path = directory / _NAMES[not is_behind]
+    new_path = directory / _NAMES[is_behind]
     with suppress(OSError):
-        if before.exists():
-            if not is_behind:  # With `flush = "second"`, the missed writes may be unflushed.
+        if old_path.exists():
+            if not is_behind:
+                # With `flush = "second"`, the writes by which the store has caught up may still
+                # be unflushed, and have to reach the disk before the mark is removed.
                 with suppress(FileNotFoundError), (directory / JOURNAL).open("rb") as journal:
                     os.fdatasync(journal)
-            before.replace(after)
+            old_path.replace(new_path)
             flush_names(directory)
-        elif not after.exists():
-            after.touch(0o600)
+        elif not new_path.exists():
+            new_path.touch(0o600)
 
 
 def mark_ahead(directory: Path, *, is_ahead: bool) -> None:
-    """Create or remove the file `AHEAD`, unless the disk refuses that."""
+    """Create or remove the file `ahead`; errors of the disk are ignored."""
     with suppress(OSError):
         if is_ahead:
             (directory / AHEAD).touch(0o600)

@@ -1,8 +1,9 @@
 """Keeps a few values of a node in one small file, encrypted with the node's secrets.
 
-A node without a cluster has its certificates there. A member of a cluster has a copy of them, so
-that it can serve clients before it has met the other members. A file that cannot be decrypted is
-replaced with the next change, because everything in it can be obtained again.
+A node without a cluster stores its ACME certificates there. A member of a cluster keeps a copy of
+them there, so that it can serve clients before it has connected to the other members. A file that
+cannot be decrypted is replaced with the next change, because everything in it can be obtained
+again.
 """
 
 import os
@@ -29,7 +30,7 @@ from meshlb.wire.values import is_past
 _MAGIC: Final = b"meshlb kept values 1\n"
 _SALT_BYTES: Final = 32
 _NONCE: Final = bytes(12)
-"""Each key encrypts only once, because each has a salt of its own."""
+"""A constant nonce, which is safe because each `seal` derives a new key from a random salt."""
 
 T = TypeVar("T")
 
@@ -45,28 +46,29 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def seal(plain: bytes, keyring: Keyring) -> bytes:
-    """Encrypt `plain`, which only a holder of the first secret can read or change unnoticed."""
+def seal(plaintext: bytes, keyring: Keyring) -> bytes:
+    """Encrypt and authenticate `plaintext` with the first secret of `keyring`."""
     salt = os.urandom(_SALT_BYTES)
-    head = _MAGIC + keyring.key_ids[0] + salt
-    return head + _cipher(keyring.secrets[0], salt).encrypt(_NONCE, plain, head)
+    header = _MAGIC + keyring.key_ids[0] + salt
+    return header + _cipher(keyring.secrets[0], salt).encrypt(_NONCE, plaintext, header)
 
 
 def open_sealed(sealed: bytes, keyring: Keyring) -> bytes:
-    """Return what `seal` has encrypted, with any of the secrets.
+    """Decrypt the result of `seal`, with whichever secret of `keyring` its header names.
 
     Raises:
         SealError: it is damaged, or none of the secrets decrypts it.
     """
-    start = len(_MAGIC) + KEY_ID_BYTES
-    head, content = sealed[: start + _SALT_BYTES], sealed[start + _SALT_BYTES :]
-    secret = keyring.secret(head[len(_MAGIC) : start])
-    if not head.startswith(_MAGIC) or not content:
+    salt_offset = len(_MAGIC) + KEY_ID_BYTES
+    header = sealed[: salt_offset + _SALT_BYTES]
+    ciphertext = sealed[salt_offset + _SALT_BYTES :]
+    secret = keyring.secret(header[len(_MAGIC) : salt_offset])
+    if not header.startswith(_MAGIC) or not ciphertext:
         raise _DamageError("it is damaged")
     if secret is None:
         raise SealError("it was encrypted with another secret")
     try:
-        return _cipher(secret, head[start:]).decrypt(_NONCE, content, head)
+        return _cipher(secret, header[salt_offset:]).decrypt(_NONCE, ciphertext, header)
     except InvalidTag as error:
         raise _DamageError("it is damaged") from error
 
@@ -76,7 +78,11 @@ def _cipher(secret: bytes, salt: bytes) -> AESGCM:
 
 
 class KeptValues:
-    """The values in one file, with the methods of `SharedValues`, for a node without a cluster."""
+    """A few values in one encrypted file.
+
+    It has methods like those of `SharedValues`, so that a node without a cluster can use it in
+    place of the replicated values.
+    """
 
     def __init__(
         self, path: Path, keyring: Keyring, *, clock_ms: Callable[[], int] = wall_ms
@@ -90,14 +96,15 @@ class KeptValues:
         try:
             sealed = read_private(path)
             if sealed is not None:
-                kept = msgpack.unpackb(open_sealed(sealed, keyring))
-                self._values = {key: Value(*value) for key, value in kept}
+                saved_items = msgpack.unpackb(open_sealed(sealed, keyring))
+                self._values = {key: Value(*value) for key, value in saved_items}
         except (StoreError, SealError, ValueError, TypeError) as error:
             _log.error(
                 "cannot use the file of ACME certificates: starting without its contents",
                 path=str(path),
                 reason=str(error),
             )
+            # An intact file that merely needs another secret stays in place.
             if isinstance(error, _DamageError):
                 with suppress(StoreError):
                     set_file_aside(path, "it cannot be decrypted")
@@ -115,20 +122,23 @@ class KeptValues:
         return is_past(value.expires_at_ms, self.clock_ms())
 
     async def change(self, key: bytes, change: Change[T]) -> T:
-        """Read and change a value in one step; return the answer once the file has the change.
+        """Read and change a value in one step; return the result of `change` once it is saved.
+
+        `change` takes the present value, and returns the new value and a result for the caller.
 
         Raises:
             StoreError: the file cannot be written; nothing was changed.
         """
         async with self._turn:
-            before = self.get(key)
-            after, answer = change(before)
-            if after is not before and after != before:
-                values = {**self._values, key: after}
+            old_value = self.get(key)
+            new_value, result = change(old_value)
+            if new_value is not old_value and new_value != old_value:
+                values = {**self._values, key: new_value}
+                # Deleted and expired values are left out of the file.
                 await self._save(
                     {k: v for k, v in values.items() if v and not self._has_expired(v)}
                 )
-            return answer
+            return result
 
     async def set_keyring(self, keyring: Keyring) -> None:
         """Encrypt with other secrets from now on.

@@ -1,24 +1,33 @@
-"""Stores the replicated values of this node in LMDB, where its promises survive a restart.
+"""Stores this node's replicated values in LMDB, so that its Paxos promises survive a restart.
 
-Each key has the *record* of a Paxos acceptor: the promised ballot, the accepted ballot, and the
-encrypted value (see `value_key`). The same commit saves the number and the size of the live values
-and the state of the agreement. `meshlb.core.consensus` decides which record stays.
+Each key has the record of a Paxos acceptor: the promised ballot, the accepted ballot, and the
+encrypted value (see `value_key`). The same commit saves the number and the size of the live values,
+and the member's consensus state. `meshlb.core.consensus` decides which record wins.
 
-A read sees every `put` at once. A commit writes everything that was put before it began, and nobody
-may be told of that before it ends. `begin_commit` leaves the part that waits for the disk to a
-thread; whatever is put meanwhile belongs to the next commit. If a commit fails, everything stays in
-memory for the next attempt. A durable commit goes to the `journal` while that has room. Otherwise
-it goes to the tables, together with everything in the journal.
+A read sees every `put` at once. A commit writes everything that was put before it began, and none
+of that may be acknowledged before it ends. `begin_commit` leaves the part that waits for the disk
+to a thread; whatever is put meanwhile belongs to the next commit. If a commit fails, everything
+stays in memory for the next attempt.
 
-The values have a directory and an environment of their own, so that a release up to 0.1.0
-that opens the data directory still finds its pins.
+A durable commit is appended to the write-ahead log (`journal`) while that has space. Otherwise it
+goes to the LMDB tables, together with everything in the journal; that is a checkpoint. So a change
+passes three stages:
 
-A change is *unflushed* until it is committed, and *unwritten* until the *tables* (LMDB) have it.
-One commit is a *group*. The tables store a random id, the *generation*, and only journal groups
-with that id are replayed at a start. A record is *set aside*, or *given up*, when the cluster's
-value replaces one that only this node had; it is then kept in a second store under `GIVEN_UP`.
+    after `put`           it is only in memory, in `_unflushed` and `_unwritten`
+    after a commit        it is in the journal, and stays in `_unwritten` for reads
+    after a checkpoint    it is in LMDB
 
-For one thread only, except `sync` and the function that `begin_commit` returns.
+Each checkpoint stores a new random id, the generation. At a start, only the journal entries with
+that id are replayed.
+
+When the cluster's value replaces one that only this node had, the old record is given up: it is set
+aside in a second store under `GIVEN_UP`, for an operator to inspect.
+
+The values have a directory and an LMDB environment of their own, so that a release up to 0.1.0 that
+opens the data directory still finds its pins.
+
+Use a store from one thread only, except for `sync`, `open_journal` and the function that
+`begin_commit` returns.
 """
 
 import contextlib
@@ -63,57 +72,72 @@ GIVEN_UP_KEPT_S: Final = 30 * 24 * 3600.0
 """How long the values in `GIVEN_UP` are kept for an operator to inspect."""
 
 CONTENTS: Final = "values"
+"""What error messages and the log call the contents of this store."""
 
 SUSPECT: Final = "suspect"
-"""An empty file which says that a running node has met a damaged record."""
+"""The name of an empty file whose presence makes `verify` decrypt every record."""
 
 NO_GENERATION: Final = b""
-"""The generation of a store without a journal: the tables have everything."""
+"""The generation of a store without a journal, whose LMDB tables have everything."""
 
 _NOTHING: Final = object()
+"""A default for `dict.get` that differs from None, which stands for a removed record."""
 
 RECENT_BYTES_MAX: Final = 32 * 1024 * 1024
 """The memory that cached records may take."""
 
 ABSENT_KEYS_MAX: Final = 4_096
-"""The cached keys without a record; one more empties the cache."""
+"""The most keys that are cached as having no record; one more empties that cache."""
 
 RECORD_BYTES: Final = 512
 """The approximate memory that a record takes in addition to its value."""
 
 JOURNALED_KEYS_MAX: Final = 8_192
-"""At this many changed keys, the journal is written to the tables even if it has room. In a large
-store each key has a page of its own, which LMDB copies in memory while clients wait."""
+"""The number of changed keys at which the journal is written to LMDB even if it has space left.
+
+In a large store each key is on a page of its own, which LMDB copies in memory while clients wait.
+"""
 
 SCANNED_BYTES_MAX: Final = 1024 * 1024
-"""The size of the values after which `scan_expiries` returns, because clients wait meanwhile."""
+"""The total size of values after which `scan_expiries` returns early, because clients wait."""
 
 _FORMAT: Final = b"1"
 _FORMAT_WITH_JOURNAL: Final = b"2"
 """The format of a store with an open journal, which releases up to 0.2.0.dev0 cannot read."""
+# The keys of the table `meta`.
 _FORMAT_KEY: Final = b"format"
 _GENERATION_KEY: Final = b"journal"
 _MARKED_KEY: Final = b"marked"
-"""The latest generation whose journal has a mark at its end; releases up to 0.3.1 write none."""
+"""The key of the latest generation whose journal file has a mark at its end.
+
+Releases up to 0.3.1 write no such mark.
+"""
 _LATE_KEY: Final = b"late"
-"""The latest generation whose groups were not flushed one by one."""
+"""The key of the latest generation whose journal entries were not flushed one by one."""
 _SIZES_KEY: Final = b"sizes"
 _CHECK_KEY: Final = b"check"
+"""The key of an encrypted empty string, which proves that the key file belongs to this store."""
 _STATE_KEY: Final = b"state"
 
 _SIZES: Final = struct.Struct("<QQ")
+"""The number of live values, and their size in bytes."""
 _NO_BALLOT: Final = Ballot(0, 0)
 _FIRST: Final = Ballot(1, 1)
 """The ballot of values that were set aside; it is below any ballot of the node that opens them."""
 _HEAD: Final = struct.Struct("<BQIH")
-"""A record's head: `ValueEncoding`, expiry, length of the value, length of the ballots after it."""
+"""The header of a packed record: `ValueEncoding`, expiry, length of the value, length of the
+ballots.
+
+The ballots follow in MessagePack, and then the encrypted value. The length of the value is that
+before compression and encryption.
+"""
 _HEAD_BYTES: Final = _HEAD.size
 _BALLOT: Final = rb"\x93" + 3 * rb"(?:\xcf.{8}|[\x00-\x7f]|\xcc.|\xcd..|\xce....)"
-"""Three unsigned integers in MessagePack."""
+"""A regular expression for one ballot: a MessagePack array of three unsigned integers."""
 _match_ballots: Final = re.compile(rb"\x93%b(%b)" % (_BALLOT, _BALLOT), re.DOTALL).match
-"""Finds the accepted ballot after the promised one, in a fraction of the time of decoding them."""
+"""Captures the accepted ballot, which follows the promised one, much faster than decoding them."""
 _AFTER_ALL: Final = b"\xff" * 512
-"""Greater than any key that LMDB takes."""
+"""A sentinel that sorts after any key that LMDB accepts."""
 
 _DAMAGE: Final = (SealError, struct.error, zlib.error, ValueError, TypeError)
 """The errors that a damaged record may cause."""
@@ -130,8 +154,10 @@ class ValueEncoding(enum.IntEnum):
 _NONE, _PLAIN, _ = ValueEncoding  # An attribute of an enum is slow to look up.
 
 DEFLATED_FROM_BYTES: Final = 1_900
-"""The size from which values are compressed. Smaller ones share a page of the disk as they are; a
-larger one would take whole pages."""
+"""The size from which values are compressed.
+
+Smaller values share a page of the disk anyway, but a larger one would take whole pages.
+"""
 
 _packer = msgpack.Packer(autoreset=True)
 _log = structlog.get_logger(__name__)
@@ -164,7 +190,7 @@ def open_values(
     _remove_old(data_dir / GIVEN_UP, directory / DATA)
     set_aside_if_empty(directory)
     if (directory / JOURNAL).exists() and not (directory / DATA).exists():
-        set_aside(directory, JOURNAL)  # It belongs to tables that were moved away.
+        set_aside(directory, JOURNAL)  # It belongs to an LMDB file that was moved away.
     return opened(
         lambda: LmdbValues(directory, keyring, owner=owner, is_durable=is_durable),
         directory,
@@ -175,14 +201,15 @@ def open_values(
     )
 
 
-def _remove_old(given_up: Path, tables: Path) -> None:
-    """Remove values that were given up more than `GIVEN_UP_KEPT_S` ago.
+def _remove_old(given_up_folder: Path, data_file: Path) -> None:
+    """Delete the folders of given-up values that are older than `GIVEN_UP_KEPT_S`.
 
-    The clock may be wrong at a start, so the last write to `tables` has to be that much later too.
+    The clock may be wrong at a start, so the last write to the store's `data_file` has to be that
+    much later than the folder too.
     """
     with contextlib.suppress(OSError):
-        now = min(time.time(), tables.stat().st_mtime)
-        for folder in given_up.iterdir():
+        now = min(time.time(), data_file.stat().st_mtime)
+        for folder in given_up_folder.iterdir():
             if now - folder.stat().st_mtime > GIVEN_UP_KEPT_S:
                 _log.info(
                     "deleting an expired backup of this node's key-value data that the cluster"
@@ -192,23 +219,31 @@ def _remove_old(given_up: Path, tables: Path) -> None:
                 shutil.rmtree(folder, ignore_errors=True)  # Continue with the others on failure.
 
 
-def _keys_in(given_up: Path, keyring: Keyring) -> Iterator[ValueKey]:
-    """Yield the keys of given-up values that `keyring` decrypts, and encrypt them with it."""
-    with _reencrypting(given_up):
-        for folder in given_up.iterdir():
+def _keys_in(given_up_folder: Path, keyring: Keyring) -> Iterator[ValueKey]:
+    """Yield the encryption key of each store of given-up values that `keyring` can decrypt.
+
+    Opening a key also encrypts it again with the secrets of `keyring`.
+    """
+    with _reencrypting(given_up_folder):
+        for folder in given_up_folder.iterdir():
             with _reencrypting(folder):
-                (folder / DIRECTORY / KEY_FILE).stat()  # `ValueKey` would make a missing one.
+                # Raise if the key file is missing, because `ValueKey` would generate a new one.
+                (folder / DIRECTORY / KEY_FILE).stat()
                 yield ValueKey(folder / DIRECTORY, keyring)
 
 
 @contextlib.contextmanager
 def _reencrypting(folder: Path) -> Iterator[None]:
-    """Log why given-up values cannot follow the keyring, unless an operator has removed them."""
+    """Suppress and log a failure to re-encrypt the key of the given-up values in `folder`.
+
+    Nothing is logged if the files are missing, as when an operator has removed them.
+    """
     try:
         yield
     except (OSError, StoreError) as error:
         if not isinstance(error.__cause__ or error, FileNotFoundError | NotADirectoryError):
-            is_unusable = isinstance(error, UnusableStoreError)  # Its remedy is for a store in use.
+            # The advice in an `UnusableStoreError` is meant for a store in use, so it is left out.
+            is_unusable = isinstance(error, UnusableStoreError)
             _log.warning(
                 "cannot re-encrypt given-up key-value data, so an earlier secret may still decrypt"
                 " it; delete this folder unless you need it",
@@ -218,6 +253,7 @@ def _reencrypting(folder: Path) -> Iterator[None]:
 
 
 def _size_bytes(record: Record) -> int:
+    """Return the approximate memory that `record` takes in the cache."""
     return RECORD_BYTES + (0 if record.value is None else len(record.value.data))
 
 
@@ -227,22 +263,25 @@ _Rows = dict[bytes, bytes | None]
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """What one commit writes."""
+    """The changes that one commit writes, which become one entry if they go to the journal."""
 
     records: dict[bytes, Record | None]
+    """The records as they were when the commit began, to tell which have changed again since."""
     rows: _Rows
     state: bytes | None
+    """The consensus state; None if it has not changed."""
     sizes: tuple[int, int]
+    """The number of live values, and their size in bytes."""
     unflushed_bytes: int
     generation: bytes | None = None
-    """The generation that the tables name from now on; None if the group goes to the journal."""
+    """For a commit to LMDB, the generation that it stores; None for a commit to the journal."""
 
 
 class LmdbValues:
     """A `core.consensus.value.RecordStore` and `StateStore` on disk.
 
     Attributes:
-        keys: the number of live values; an expired one is live until it is deleted.
+        keys: the number of live values; an expired value counts as live until it is deleted.
         size_bytes: the size of the live values and their keys.
         unflushed_bytes: the approximate size of the values that are not committed yet.
         changes: the number of records that were committed since the store was opened.
@@ -279,11 +318,11 @@ class LmdbValues:
             is_shared=not is_durable,
         )
         self.is_durable = is_durable
-        self._is_flushed_late = self.needs_sync = False
+        self._is_flushed_late = self.needs_sync = False  # See `open_journal`.
         self._unwritten: dict[bytes, Record | None] = {}
-        """The changes that the tables do not have yet."""
+        """The changes that LMDB does not have yet, committed or not; None stands for a removal."""
         self._unwritten_keys = SortedList()
-        """Their keys, without those that were added since the last scan."""
+        """The keys of `_unwritten` in order, except those that were added since the last scan."""
         self._checked_upto = b""
         """The last key that `scan_expiries` has checked for damage."""
         self._unflushed: dict[bytes, Record | None] = {}
@@ -292,19 +331,20 @@ class LmdbValues:
         self._journal: Journal | None = None
         self._is_marked = self._is_journal_lost = False
         self._journaled: _Rows = {}
-        """The records that are in the journal, but not in the tables."""
+        """The packed records that are in the journal, but not in LMDB yet."""
         self._journaled_state: bytes | None = None
         self._group: _Group | None = None  # The commit that is under way.
         self._keyring = keyring
         self._aside: LmdbValues | None = None
-        """The store for records that were set aside since this one was opened."""
+        """The store for the records that were given up since this one was opened, if any."""
         self._recent: RecentCache[bytes, Record] = RecentCache(
             RECENT_BYTES_MAX, _size_bytes, unit_bytes=1, unused_s=UNUSED_S
         )
-        """Records of the tables; one in `_unwritten` takes precedence."""
+        """A cache of the records in LMDB; a record in `_unwritten` takes precedence."""
         self._absent: set[bytes] = set()
         """Keys that are known to have no record, because a first write looks up its key often."""
         self._state: bytes | None = None
+        """The consensus state that waits for a commit; None if the last one is committed."""
         self._is_open = True
         try:
             self._key = ValueKey(directory, keyring)
@@ -320,7 +360,9 @@ class LmdbValues:
 
         Until the journal is closed, releases up to 0.2.0.dev0 report that they cannot read this
         store. So a node does this once no such release might have to replace it.
-        With `is_flushed_late`, a power cut may undo the commits since the last `sync`.
+
+        With `is_flushed_late`, commits are not flushed one by one, so a power cut may undo those
+        since the last `sync`.
 
         Raises:
             StoreError: the journal cannot be opened; commits go to the tables as before.
@@ -328,7 +370,8 @@ class LmdbValues:
         if self.is_durable and self._journal is None:
             journal = Journal(self.environment.directory)
             self._is_marked = journal.mark_end()
-            self._is_flushed_late = is_flushed_late and self._is_marked  # `sync` needs the mark.
+            # `sync` fails on a journal without an end mark, so each commit has to be flushed then.
+            self._is_flushed_late = is_flushed_late and self._is_marked
             self._journal = journal
 
     def sync(self) -> None:
@@ -338,27 +381,30 @@ class LmdbValues:
             if self._journal is not None and self._generation:
                 self._journal.flush()
         except StoreError as error:
+            # If the file was removed or emptied, further commits go directly to LMDB.
             self._is_journal_lost |= isinstance(error.__cause__, FileNotFoundError)
             self.needs_sync = True
             raise
 
     def verify(self) -> None:
-        """Decrypt the records whose pages LMDB cannot check, and close the store unchanged.
+        """Check for damage that a check of LMDB's pages cannot find, and close the store unchanged.
 
-        These are the large ones, or all after the node has met a damaged one.
+        This decrypts the large records, which have pages of their own. If a running node has met a
+        damaged record before, it decrypts all records.
 
         Raises:
             DamagedStoreError: a record is damaged.
         """
-        mark = self.environment.directory / SUSPECT
+        marker_file = self.environment.directory / SUSPECT
         with contextlib.closing(self.environment):
-            from_bytes = 0 if mark.exists() else DEFLATED_FROM_BYTES
+            checked_bytes_min = 0 if marker_file.exists() else DEFLATED_FROM_BYTES
             for key, packed in self.environment.read().cursor(self._records):
-                if len(key) + len(packed) >= from_bytes:
+                if len(key) + len(packed) >= checked_bytes_min:
                     self._unpack(key, packed)
-            mark.unlink(missing_ok=True)
+            marker_file.unlink(missing_ok=True)
 
     def _open_tables(self, transaction: Any) -> None:
+        """Open or create the tables, check their format and key, and replay the journal."""
         environment = self.environment.lmdb
         directory = self.environment.directory
         meta = self._meta = environment.open_db(b"meta", txn=transaction)
@@ -370,37 +416,40 @@ class LmdbValues:
                 f" program reads {_FORMAT_WITH_JOURNAL.decode()}: run the version that wrote it, or"
                 f" move {DATA} away: the values come back from the other nodes"
             )
-        check = transaction.get(_CHECK_KEY, db=meta)
-        if check is None:
+
+        key_check = transaction.get(_CHECK_KEY, db=meta)
+        if key_check is None:  # The store is new.
             transaction.put(_FORMAT_KEY, _FORMAT, db=meta)
             transaction.put(_SIZES_KEY, _SIZES.pack(0, 0), db=meta)
             transaction.put(_CHECK_KEY, self._key.encrypt(b"", _CHECK_KEY), db=meta)
         try:
-            if check is not None:
-                self._key.decrypt(check, _CHECK_KEY)
+            if key_check is not None:
+                self._key.decrypt(key_check, _CHECK_KEY)
             self.keys, self.size_bytes = _SIZES.unpack(transaction.get(_SIZES_KEY, db=meta))
         except (SealError, struct.error, TypeError) as error:
             reason = f"its file {KEY_FILE} is missing, or belongs to another store"
             raise damaged(directory, reason, contents=CONTENTS) from error
+
         self._sizes = self.keys, self.size_bytes
-        """The sizes that the tables have."""
+        """The number and the size of the live values, as they are stored in LMDB."""
         self._generation: bytes = transaction.get(_GENERATION_KEY, NO_GENERATION, db=meta)
-        """The generation of the journal that belongs to the tables."""
+        """The generation of the journal entries that LMDB lacks; empty if there is no journal."""
         if self._generation:
             if transaction.get(_MARKED_KEY, db=meta) == self._generation:
                 check_end(directory, contents=CONTENTS)
-            is_late = transaction.get(_LATE_KEY, db=meta) == self._generation
-            self._read_journal(ends_at_gap=is_late)
+            was_flushed_late = transaction.get(_LATE_KEY, db=meta) == self._generation
+            self._read_journal(ends_at_gap=was_flushed_late)
 
     def _read_journal(self, *, ends_at_gap: bool) -> None:
-        """Read the journal of a store that was not closed, because it has what the tables lack.
+        """Load the journal of a store that was not closed, because it has commits that LMDB lacks.
 
-        The tables get it with the next commit, so a full disk does not keep a node from starting.
+        They are written to LMDB only with the next commit, so that a full disk does not keep the
+        node from starting.
         """
-        for group in groups_in(
+        for payload in groups_in(
             self.environment.directory, self._generation, contents=CONTENTS, ends_at_gap=ends_at_gap
         ):
-            rows, state, (self.keys, self.size_bytes) = msgpack.unpackb(group)
+            rows, state, (self.keys, self.size_bytes) = msgpack.unpackb(payload)
             self._journaled |= rows
             self._journaled_state = state or self._journaled_state
         for key, packed in self._journaled.items():
@@ -431,7 +480,7 @@ class LmdbValues:
 
     @property
     def is_state_written(self) -> bool:
-        """Whether the state that was saved last is committed."""
+        """Whether the last state that was given to `save_state` is committed."""
         return self._state is None
 
     def get(self, key: bytes) -> Record | None:
@@ -461,9 +510,10 @@ class LmdbValues:
         limit: int,
         known: Mapping[bytes, Ballot],
     ) -> list[tuple[bytes, Record | None]]:
-        """Return records like `scan`, up to the key `upto`, for a comparison with `known`.
+        """Return records like `scan`, but only up to the key `upto`, if that is given.
 
-        A record is None unless its ballot is newer than that in `known`, which saves decryption.
+        A record is replaced by None unless its accepted ballot is newer than that of its key in
+        `known`. This saves decrypting it.
         """
         found: list[tuple[bytes, Record | None]] = []
         for key, row in islice(self._after(after), limit):
@@ -478,33 +528,37 @@ class LmdbValues:
         return [(key, self._accepted(row)) for key, row in islice(self._after(after), limit)]
 
     def scan_packed(self, after: bytes | None, limit: int) -> dict[bytes, PackedBallot]:
-        """Return keys like `scan`, with their packed ballots; no record is decoded."""
+        """Return keys like `scan`, each with its accepted ballot in MessagePack, plus the key."""
         found: dict[bytes, Any] = {}
         for key, row in islice(self._after(after), limit):
+            # A record on disk has the ballot in that form already, so it need not be decoded.
             match = isinstance(row, bytes) and _match_ballots(row, _HEAD_BYTES)
             found[key] = (match[1] if match else _packer.pack(self._accepted(row))) + key
         return found
 
     def scan_expiries(self, after: bytes | None, limit: int) -> list[tuple[bytes, int | None]]:
-        """Return keys like `scan`, but fewer if values are large; see `RecordStore`.
+        """Return keys like `scan`, each with its `expires_at_ms`; fewer keys if values are large.
 
-        The first pass through the store decrypts each value, to find damage before a client does.
+        The time is None for a key without a value, and for a change that was made in a minority
+        partition. The first pass through the store also decrypts each value, to find damage before
+        a client does.
         """
         found: list[tuple[bytes, int | None]] = []
         size_bytes = 0
         for key, row in islice(self._after(after), limit):
-            # A ballot with a stamp marks a change by a minority, whose expiry is not reported.
-            has_stamp = self._accepted(row).stamp
+            # A ballot has a stamp if the change was made in a minority partition.
+            is_minority_change = self._accepted(row).stamp
             if isinstance(row, bytes):
                 if key > self._checked_upto:
                     self._unpack(key, row)
                     self._checked_upto = key
-                has_value, at_ms, data_bytes, _ = _HEAD.unpack_from(row)
+                # The first field is the encoding, which is 0 for a record without a value.
+                has_value, expires_at_ms, data_bytes, _ = _HEAD.unpack_from(row)
                 size_bytes += data_bytes
             else:
                 has_value = row.value
-                at_ms = row.value and row.value.expires_at_ms
-            found.append((key, at_ms if has_value and not has_stamp else None))
+                expires_at_ms = row.value and row.value.expires_at_ms
+            found.append((key, expires_at_ms if has_value and not is_minority_change else None))
             if size_bytes >= SCANNED_BYTES_MAX:
                 break
         return found
@@ -512,7 +566,7 @@ class LmdbValues:
     def live_keys(
         self, after: bytes | None, limit: int, upto: bytes | None = None, *, now_ms: int
     ) -> list[bytes]:
-        """Return at most `limit` keys of a range whose value has not expired, in order."""
+        """Return up to `limit` keys with `after` < key <= `upto` and unexpired values, in order."""
         last = upto or _AFTER_ALL
         rows = takewhile(lambda item: item[0] <= last, self._after(after))
         live = (key for key, row in rows if _is_live(row, now_ms))
@@ -521,7 +575,10 @@ class LmdbValues:
     def live_values(
         self, after: bytes | None, *, now_ms: int
     ) -> Iterator[tuple[bytes, Value | None]]:
-        """Yield all keys above `after` with their live values, if any; nothing is cached."""
+        """Yield all keys above `after` with their values, without filling the cache.
+
+        The value is None if the key has none, or if it has expired.
+        """
         try:
             for key, row in self._after(after):
                 value = self._value(key, row) if isinstance(row, bytes) else row.value
@@ -530,26 +587,32 @@ class LmdbValues:
             raise self._damaged() from error
 
     def _after(self, start: bytes | None) -> Iterator[tuple[bytes, Record | bytes]]:
-        """Yield the keys above `start` in order, with their records; those from disk are packed."""
-        unwritten = self._unwritten
-        in_order = self._unwritten_keys
+        """Yield the keys above `start` in order, each with its record.
+
+        A record from LMDB is still packed, as bytes; one from memory is a `Record`.
+        """
+        in_memory = self._unwritten
+        sorted_keys = self._unwritten_keys
         # Dicts keep the order of insertion, so the keys that are not sorted yet are the last ones.
-        if added := len(unwritten) - len(in_order):
-            in_order.update(islice(reversed(unwritten), added))
-        changes = in_order.irange(start, inclusive=(False, True))
-        changed = next(changes, _AFTER_ALL)
-        replaced = start
+        if unsorted_count := len(in_memory) - len(sorted_keys):
+            sorted_keys.update(islice(reversed(in_memory), unsorted_count))
+
+        changed_keys = sorted_keys.irange(start, inclusive=(False, True))
+        next_changed_key = next(changed_keys, _AFTER_ALL)
+        skipped_key = start  # The cursor may begin at `start` itself, which is not to be yielded.
         cursor = self.environment.read().cursor(self._records)
         stored = cursor.iternext() if cursor.set_range(start or b"") else ()
+
         # Merge both sorted sequences. A change in memory hides the stored row with the same key.
+        # The sentinel at the end lets the changes after the last stored key through.
         for key, packed in chain(stored, [(_AFTER_ALL, b"")]):
-            while changed <= key:
-                if changed is _AFTER_ALL:
+            while next_changed_key <= key:
+                if next_changed_key is _AFTER_ALL:
                     return
-                if (record := unwritten[changed]) is not None:
-                    yield changed, record
-                changed, replaced = next(changes, _AFTER_ALL), changed
-            if key != replaced:
+                if (record := in_memory[next_changed_key]) is not None:
+                    yield next_changed_key, record
+                next_changed_key, skipped_key = next(changed_keys, _AFTER_ALL), next_changed_key
+            if key != skipped_key:
                 yield key, packed
 
     # Writing -----------------------------------------------------------------------------
@@ -564,13 +627,13 @@ class LmdbValues:
         self._recent.drop(key)
 
     def set_aside(self, key: bytes, record: Record) -> bool:
-        """Keep `record` in a folder of its own, where a node without a cluster can read it.
+        """Save a given-up record in a separate store, which a node without a cluster can open.
 
         Returns False if the disk fails, which the next commit reports.
         """
         if self._aside is None:
-            began = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
-            folder = self.environment.directory.parent / GIVEN_UP / began / DIRECTORY
+            timestamp = time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
+            folder = self.environment.directory.parent / GIVEN_UP / timestamp / DIRECTORY
             try:
                 self._aside = LmdbValues(folder, self._keyring, is_durable=self.is_durable)
             except StoreError:
@@ -585,23 +648,24 @@ class LmdbValues:
         return True
 
     def _change(self, key: bytes, record: Record | None) -> None:
+        """Set the record of `key` in memory, or remove it with None; update the totals."""
         if key in self._absent:
             self._absent.remove(key)
-        elif before := self._live_bytes(key):
+        elif old_bytes := self._live_bytes(key):
             self.keys -= 1
-            self.size_bytes -= before
+            self.size_bytes -= old_bytes
         if record is not None and (value := record.value) is not None:
-            after = len(key) + len(value.data)
+            new_bytes = len(key) + len(value.data)
             self.keys += 1
-            self.size_bytes += after
-            self.unflushed_bytes += after
+            self.size_bytes += new_bytes
+            self.unflushed_bytes += new_bytes
         self._unwritten[key] = self._unflushed[key] = record
 
     def _live_bytes(self, key: bytes) -> int:
         """Return what `key` adds to `size_bytes`; 0 only if it has no value."""
-        is_unwritten = key in self._unwritten
-        record = self._unwritten[key] if is_unwritten else self._recent.get(key)
-        if is_unwritten or record is not None:
+        is_in_memory = key in self._unwritten
+        record = self._unwritten[key] if is_in_memory else self._recent.get(key)
+        if is_in_memory or record is not None:
             value = None if record is None else record.value
             return 0 if value is None else len(key) + len(value.data)
         packed = self.environment.read().get(key, db=self._records)
@@ -611,14 +675,14 @@ class LmdbValues:
         return len(key) + int(data_bytes) if has_value else 0
 
     def load_state(self) -> bytes | None:
-        """Return the state of the agreement that was saved last; None in a new store."""
+        """Return the last saved consensus state; None in a new store."""
         if (state := self._state or self._journaled_state) is not None:
             return state
         saved: bytes | None = self.environment.read().get(_STATE_KEY, db=self._meta)
         return saved
 
     def save_state(self, state: bytes) -> None:
-        """Replace the saved state; the new one survives the process after `commit`."""
+        """Replace the consensus state; the new one survives the process after `commit`."""
         self._state = state
 
     def commit(self) -> None:
@@ -634,87 +698,96 @@ class LmdbValues:
         """Begin to commit all changes; `end_commit` has to follow.
 
         Returns:
-            A function that finishes the commit, in any thread, and whose result `end_commit` takes;
-                None if there is nothing to commit.
+            A function that writes the commit, and may run in any thread; pass its result to
+            `end_commit`. None if there is nothing to commit.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written, and nothing is forgotten.
         """
         assert self._group is None, "one commit at a time"
-        # Records that were set aside have to be saved before this store removes them.
-        if self._aside is not None and (first := self._aside.begin_commit()) is not None:
-            return first
-        # When closing, commit even without changes, to move the journal into the tables.
+        # Given-up records have to be saved before this store removes them, so their store commits
+        # first.
+        if self._aside is not None and (given_up_commit := self._aside.begin_commit()) is not None:
+            return given_up_commit
+        # When the store is closing, commit even without changes, to move the journal into LMDB.
         if not self._unflushed and self._state is None and (self._is_open or not self._generation):
             return None
+
         rows: _Rows = {
             key: None if record is None else self._pack(key, record)
             for key, record in self._unflushed.items()
         }
         sizes = self.keys, self.size_bytes
-        group = _Group(self._unflushed.copy(), rows, self._state, sizes, self.unflushed_bytes)
-        return self._begin_in_journal(group) or self._begin_in_tables(group)
+        changes = _Group(self._unflushed.copy(), rows, self._state, sizes, self.unflushed_bytes)
+        return self._begin_in_journal(changes) or self._begin_in_tables(changes)
 
-    def _begin_in_journal(self, group: _Group) -> Callable[[], OSError | None] | None:
-        """Return a function that writes `group` to the journal; None if that has no room."""
+    def _begin_in_journal(self, changes: _Group) -> Callable[[], OSError | None] | None:
+        """Return a function that appends `changes` to the journal; None if they must go to LMDB."""
         journal = self._journal
-        if journal is None or not self._is_open or not journal.has_room(group.unflushed_bytes):
+        # The approximate size is checked first, to avoid packing changes that cannot fit.
+        if journal is None or not self._is_open or not journal.has_room(changes.unflushed_bytes):
             return None
         if len(self._journaled) >= JOURNALED_KEYS_MAX:
             return None
-        packed = _packer.pack((group.rows, group.state, group.sizes))
+        packed = _packer.pack((changes.rows, changes.state, changes.sizes))
         if not journal.has_room(len(packed)):
             return None
-        self._group = group
+        self._group = changes
         return partial(journal.write if self._is_flushed_late else journal.append, packed)
 
-    def _begin_in_tables(self, group: _Group) -> Callable[[], Failure]:
-        """Return a function that writes `group` and everything in the journal to the tables."""
-        rows = self._journaled | group.rows
-        state = group.state or self._journaled_state
-        is_last = self._journal is None or self._is_journal_lost or not self._is_open
-        generation = NO_GENERATION if is_last else new_generation()
+    def _begin_in_tables(self, changes: _Group) -> Callable[[], Failure]:
+        """Return a function that writes `changes` and everything in the journal to LMDB."""
+        rows = self._journaled | changes.rows
+        state = changes.state or self._journaled_state
+        ends_journal = self._journal is None or self._is_journal_lost or not self._is_open
+        generation = NO_GENERATION if ends_journal else new_generation()
         commit = self.environment.begin(
-            lambda transaction: self._put_rows(transaction, rows, state, group.sizes, generation)
+            lambda transaction: self._put_rows(transaction, rows, state, changes.sizes, generation)
         )
-        self._group = replace(group, records=self._unwritten.copy(), generation=generation)
+        self._group = replace(changes, records=self._unwritten.copy(), generation=generation)
         return commit
 
     def end_commit(self, failure: Exception | None) -> bool:
-        """Finish a commit; return True if it succeeded, False if it has to be repeated at once.
+        """Finish a commit; `failure` is the result of the function that `begin_commit` returned.
+
+        Returns:
+            True if the changes are committed, False if the commit has to be repeated at once.
 
         Raises:
             StoreError: the disk is full or fails; nothing was written, and nothing is forgotten.
         """
         if self._aside is not None and self._aside._group is not None:
+            # That commit was for the given-up records; this store's changes are still to come.
             self._aside.end_commit(failure)
             return False
-        group = self._group
+
+        changes = self._group
         self._group = None
-        assert group is not None, "no commit has begun"
-        if group.generation is None:
+        assert changes is not None, "no commit has begun"
+        if changes.generation is None:  # The commit went to the journal.
             if failure is not None:
                 raise self.environment.unwritable(failure) from failure
             self.needs_sync = self._is_flushed_late
-            self._journaled |= group.rows
-            self._journaled_state = group.state or self._journaled_state
+            self._journaled |= changes.rows
+            self._journaled_state = changes.state or self._journaled_state
         elif self.environment.end(failure):
-            self._forget_committed(group, group.generation)
+            self._forget_committed(changes, changes.generation)
         else:
-            return False
-        for key, record in group.records.items():
+            return False  # LMDB's memory map had to grow.
+
+        for key, record in changes.records.items():
             # A key that was changed again during the commit stays for the next one.
             if self._unflushed.get(key, _NOTHING) is record:
                 del self._unflushed[key]
-        if self._state is group.state:
+        if self._state is changes.state:
             self._state = None
-        self.unflushed_bytes -= group.unflushed_bytes
-        self.changes += len(group.rows)
+        self.unflushed_bytes -= changes.unflushed_bytes
+        self.changes += len(changes.rows)
         return True
 
-    def _forget_committed(self, group: _Group, generation: bytes) -> None:
-        """Forget the changes that are in the tables now, and start a new journal."""
-        for key, record in group.records.items():
+    def _forget_committed(self, changes: _Group, generation: bytes) -> None:
+        """Forget the changes that are in LMDB now, and restart the journal with `generation`."""
+        for key, record in changes.records.items():
             if self._unwritten[key] is record:
                 del self._unwritten[key]
                 if record is not None:
@@ -722,7 +795,7 @@ class LmdbValues:
         self._unwritten_keys.clear()
         self._journaled = {}
         self._journaled_state = None
-        self._sizes = group.sizes
+        self._sizes = changes.sizes
         self._generation = generation
         if self._journal is not None:
             self._journal.begin(generation)
@@ -735,7 +808,7 @@ class LmdbValues:
         sizes: tuple[int, int],
         generation: bytes,
     ) -> None:
-        """Write `rows` to the tables, and the generation of the journal's next groups."""
+        """Write `rows`, the state and the totals to LMDB, with the journal's next generation."""
         for key, packed in sorted(rows.items()):
             if packed is None:
                 transaction.delete(key, db=self._records)
@@ -745,6 +818,7 @@ class LmdbValues:
             transaction.put(_STATE_KEY, state, db=self._meta)
         if self._sizes != sizes:
             transaction.put(_SIZES_KEY, _SIZES.pack(*sizes), db=self._meta)
+
         if self._generation != generation:
             format_ = _FORMAT_WITH_JOURNAL if generation else _FORMAT
             transaction.put(_FORMAT_KEY, format_, db=self._meta)
@@ -757,63 +831,68 @@ class LmdbValues:
     # Records as bytes --------------------------------------------------------------------
 
     def _pack(self, key: bytes, record: Record) -> bytes:
+        """Return `record` as it is stored: header, ballots, and the encrypted value, if any."""
         promised, accepted, value, earlier = record
         ballots: bytes = _packer.pack((promised, accepted, earlier))
         if value is None:
             return _HEAD.pack(_NONE, 0, 0, len(ballots)) + ballots
-        form = _PLAIN
+        encoding = _PLAIN
         data = value.data
         if len(data) >= DEFLATED_FROM_BYTES:
-            form, data = _deflated(data)
-        head = _HEAD.pack(form, value.expires_at_ms, len(value.data), len(ballots)) + ballots
-        return head + self._key.encrypt(data, head + key)
+            encoding, data = _deflated(data)
+        header = _HEAD.pack(encoding, value.expires_at_ms, len(value.data), len(ballots)) + ballots
+        # Header, ballots and key are the associated data, so damage to them is detected too.
+        return header + self._key.encrypt(data, header + key)
 
     def _unpack(self, key: bytes, packed: bytes) -> Record:
         try:
             _, _, _, ballots_bytes = _HEAD.unpack_from(packed)
-            end = _HEAD.size + ballots_bytes
-            promised, accepted, earlier = msgpack.unpackb(packed[_HEAD.size : end])
+            ballots_end = _HEAD.size + ballots_bytes
+            promised, accepted, earlier = msgpack.unpackb(packed[_HEAD.size : ballots_end])
             return Record(
                 Ballot(*promised),
                 Ballot(*accepted),
                 self._value(key, packed),
-                tuple(Ballot(*each) for each in earlier),
+                tuple(Ballot(*ballot) for ballot in earlier),
             )
         except _DAMAGE as error:
             raise self._damaged() from error
 
     def _value(self, key: bytes, packed: bytes) -> Value | None:
-        form, expires_at_ms, _, ballots_bytes = _HEAD.unpack_from(packed)
-        if form == _NONE:
+        """Decrypt and decompress the value of a packed record; None if it has no value."""
+        encoding, expires_at_ms, _, ballots_bytes = _HEAD.unpack_from(packed)
+        if encoding == _NONE:
             return None
-        end = _HEAD.size + ballots_bytes
-        data = self._key.decrypt(packed[end:], packed[:end] + key)
-        return Value(data if form == _PLAIN else zlib.decompress(data), expires_at_ms)
+        ballots_end = _HEAD.size + ballots_bytes
+        data = self._key.decrypt(packed[ballots_end:], packed[:ballots_end] + key)
+        return Value(data if encoding == _PLAIN else zlib.decompress(data), expires_at_ms)
 
     def _record(self, key: bytes, row: Record | bytes) -> Record:
         return self._unpack(key, row) if isinstance(row, bytes) else row
 
     def _accepted(self, row: Record | bytes) -> Ballot:
+        """Return the accepted ballot of a record, without decrypting its value."""
         if not isinstance(row, bytes):
             return row.accepted
         try:
-            end = _HEAD_BYTES + _HEAD.unpack_from(row)[3]
-            _, (counter, proposer, stamp), _ = msgpack.unpackb(row[_HEAD_BYTES:end])
+            # The last field of the header is the length of the ballots.
+            ballots_end = _HEAD_BYTES + _HEAD.unpack_from(row)[3]
+            _, (counter, proposer, stamp), _ = msgpack.unpackb(row[_HEAD_BYTES:ballots_end])
             return tuple.__new__(Ballot, (counter, proposer, stamp))  # Twice as fast as `Ballot`.
         except _DAMAGE as error:
             raise self._damaged() from error
 
     def _damaged(self) -> UnusableStoreError:
-        """Return the error for a damaged record.
+        """Return the error for a damaged record, and make the next `verify` check all records.
 
-        To continue without it could break a promise on which other nodes rely.
+        Continuing without the record could break a Paxos promise on which other nodes rely.
         """
         with contextlib.suppress(OSError):
             (self.environment.directory / SUSPECT).touch(0o600)
         reason = "a value cannot be decrypted"
         return damaged(self.environment.directory, reason, contents=CONTENTS)
 
-    # The end -----------------------------------------------------------------------------
+    # Closing -----------------------------------------------------------------------------
 
     def close(self) -> None:
         """Commit and close; closing twice does no harm."""
@@ -835,21 +914,20 @@ class LmdbValues:
 
 
 def _is_live(row: Record | bytes, now_ms: int) -> bool:
+    """Return whether a record has a value that has not expired."""
     if isinstance(row, bytes):
-        form, expires_at_ms, _, _ = _HEAD.unpack_from(row)
-        return form != _NONE and not is_past(expires_at_ms, now_ms)
+        encoding, expires_at_ms, _, _ = _HEAD.unpack_from(row)
+        return encoding != _NONE and not is_past(expires_at_ms, now_ms)
     return row.value is not None and not is_past(row.value.expires_at_ms, now_ms)
 
 
 def _deflated(data: bytes) -> tuple[ValueEncoding, bytes]:
-    """Compress a value, if that makes it smaller.
+    """Compress a value if that makes it smaller; return the encoding and the bytes to store.
 
-    Sessions are mostly text, of which compression saves half, and with it half of the pages on the
-    disk.
+    Stored sessions are mostly text, so compression saves half of their size, and with it half of
+    the pages on the disk.
     """
     deflated = zlib.compress(data, 1)
-    return (
-        (ValueEncoding.DEFLATED, deflated)
-        if len(deflated) < len(data)
-        else (ValueEncoding.PLAIN, data)
-    )
+    if len(deflated) < len(data):
+        return ValueEncoding.DEFLATED, deflated
+    return ValueEncoding.PLAIN, data
