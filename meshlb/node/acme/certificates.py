@@ -1,7 +1,7 @@
-"""The rest of the node's access to its automatic certificates.
+"""The interface through which the rest of a node uses its ACME certificates.
 
-`meshlb.node.acme.orders` is imported only once a listener has `acme`, even if that comes with a
-reload. In a node without such a listener, this module does nothing.
+It imports `meshlb.node.acme.orders` only once a listener has an `acme` table, even if that comes
+with a reload. In a node without such a listener, this module does nothing.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 
 class NodeCertificates:
-    """The automatic certificates of one membership of a node.
+    """The ACME certificates of a node, during one membership in its cluster.
 
     Attributes:
-        issuing: obtains the certificates; None while no listener asks for any.
+        issuing: obtains the certificates; None until a listener asks for one.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class NodeCertificates:
             directory: the data directory of the node.
             mesh: the connection to the other members.
             values: the values that all members share; None for a node without a cluster.
-            keyring: returns the keys that encrypt the local copies of this node.
+            keyring: returns the keys that encrypt the certificates on this node's disk.
             show: makes all listeners use certificates and answer challenges.
         """
         self._directory = directory
@@ -57,7 +57,10 @@ class NodeCertificates:
         """Obtain the certificates that these settings ask for."""
         if self.issuing is not None:
             self.issuing.use(settings)
-        elif any(each.tls is not None and each.tls.acme is not None for each in settings.listeners):
+        elif any(
+            listener.tls is not None and listener.tls.acme is not None
+            for listener in settings.listeners
+        ):
             self.issuing = self._new_issuing(settings)
             self._is_wanted.set()
 
@@ -66,19 +69,21 @@ class NodeCertificates:
         from meshlb.store.values.encrypted_values import KeptValues
 
         mesh = self._mesh
-        kept = KeptValues(self._directory / FILE, self._keyring())
-        issuing = CertificateIssuer(
+        local_copies = KeptValues(self._directory / FILE, self._keyring())
+        issuer = CertificateIssuer(
             settings,
-            values=kept if self._values is None else self._values,
-            kept=kept,
+            values=local_copies if self._values is None else self._values,
+            kept=local_copies,
             show=self._show,
-            tell=lambda asked: mesh.broadcasts.broadcast(CERTIFICATES, asked, timeout_s=TELL_S),
+            tell=lambda challenge: mesh.broadcasts.broadcast(
+                CERTIFICATES, challenge, timeout_s=TELL_S
+            ),
         )
-        mesh.broadcasts.handle(CERTIFICATES, issuing.receive)
-        return issuing
+        mesh.broadcasts.handle(CERTIFICATES, issuer.receive)
+        return issuer
 
     def known(self) -> Sequence[tuple[tuple[str, ...], Issuance]]:
-        """Return the names of each certificate, and what is known of it."""
+        """Return, for each wanted certificate, its host names and its last known state."""
         return () if self.issuing is None else self.issuing.known()
 
     def text_records(self) -> Mapping[str, Sequence[str]]:
@@ -86,12 +91,12 @@ class NodeCertificates:
         return {} if self.issuing is None else self.issuing.text_records
 
     def use_secrets(self) -> None:
-        """Re-encrypt the local copies after the node's secrets have changed."""
+        """Re-encrypt the certificates on this node's disk after its secrets have changed."""
         if self.issuing is not None:
             self.issuing.seal_with(self._keyring())
 
     async def run(self, serves: trio.Event) -> None:
-        """Obtain and renew certificates until cancelled, starting when the node `serves`."""
+        """Obtain and renew certificates until cancelled, starting once `serves` is set."""
         await self._is_wanted.wait()
         await serves.wait()
         assert self.issuing is not None

@@ -1,7 +1,7 @@
-"""Publishes the responses to DNS-01 challenges at other name servers, and removes them again.
+"""Publishes the responses to ACME DNS-01 challenges at other name servers, and removes them again.
 
-A TXT record is set by a dynamic DNS update or by the user's `dns_command`. Then this module waits
-until the name servers have it. Imported when it is first needed.
+A TXT record is set by a dynamic DNS update, or by the user's `dns_command`. Then this module waits
+until the name servers have it. `meshlb.node.acme.orders` imports it when it is first needed.
 """
 
 import os
@@ -24,27 +24,31 @@ from meshlb.net.dns.service_records import find_name_servers
 from meshlb.net.dns.text_records import texts_at, update
 
 COMMAND_S_MAX: Final = 300.0
-"""How long the program may run, which may wait for its provider. Then it is killed."""
+"""How long the `dns_command` may run before it is killed; it may wait for its DNS provider."""
 
 OUTPUT_BYTES_MAX: Final = 200
-"""How much of the end of the program's standard error is reported, so that it fits a finding."""
+"""How much of the end of the command's standard error is kept, to fit in `meshlb status`."""
 
 OUTPUT_S_MAX: Final = 1.0
-"""How long to read after the program has ended: a daemon that it started may hold the pipe."""
+"""How long to read after the command has exited: a daemon that it started may hold the pipe."""
 
 POLL_S: Final = 2.0
 """The pause between two queries to a name server that lacks a record."""
 
 _NODES_OWN: Final = ("MESHLB_", "NOTIFY_SOCKET", "LISTEN_", "WATCHDOG_")
-"""The prefixes of the environment variables that the program does not get."""
+"""The prefixes of the node's own environment variables, which the command does not get."""
 
 _log = structlog.get_logger("meshlb.certificates")
 
 
 class DnsRecords:
-    """The TXT records of one `acme` table; `digests` maps host names to challenge responses."""
+    """Adds and removes the TXT records of one `acme` table.
+
+    In all methods, `digests` maps each host name to the digest that answers its challenge.
+    """
 
     def __init__(self, settings: AcmeDnsSettings, program: Path | None) -> None:
+        """Store the settings; `program` is this node's `dns_command`, if it has one."""
         self._settings = settings
         self._program = program
 
@@ -52,12 +56,13 @@ class DnsRecords:
         """Add the records, and wait a limited time until the name servers have them.
 
         Raises:
-            AuthorityError: some cannot be added; it blames their names.
+            AuthorityError: some records cannot be added; its `blamed` has their host names.
         """
         if faults := await self._change_all(digests, adds=True):
             raise AuthorityError(
                 "; ".join(dict.fromkeys(faults.values())),
-                was_reached=len(faults) < len(digests),  # Only then are failing names split off.
+                # Only if some records could be added are the failing names split off.
+                was_reached=len(faults) < len(digests),
                 ends_order=True,
                 blamed=[*faults],
             )
@@ -73,7 +78,7 @@ class DnsRecords:
             )
 
     async def _change_all(self, digests: Mapping[str, bytes], *, adds: bool) -> dict[str, str]:
-        """Change one record after the other, and return the faults by certificate name."""
+        """Add or remove one record after the other; return the error messages by host name."""
         faults = {}
         for host, digest in digests.items():
             name = record_name(host, self._settings.alias)
@@ -82,11 +87,12 @@ class DnsRecords:
             except (NameServerError, ValueError, OSError) as error:
                 faults[host] = f"cannot update {name}: {error}"
             except trio.TooSlowError:  # The remaining names would take as long.
-                slow = self._settings.server or self._program
-                return dict.fromkeys(digests, f"cannot update {name}: {slow} timed out")
+                slow_party = self._settings.server or self._program
+                return dict.fromkeys(digests, f"cannot update {name}: {slow_party} timed out")
         return faults
 
     async def _change(self, name: str, text: str, *, adds: bool) -> None:
+        """Add or remove one record, by a dynamic DNS update or by the command."""
         server = self._settings.server
         key_file = self._settings.key_file
         if server is not None and key_file is not None:
@@ -98,7 +104,10 @@ class DnsRecords:
             raise NameServerError("set `node.dns_command` in the `own_file` of a running node")
 
     async def _wait_for(self, digests: Mapping[str, bytes]) -> None:
-        """Wait for all name servers, or the whole time if this node cannot see them."""
+        """Wait until all name servers have the records, or until the propagation timeout.
+
+        If this node cannot reach the name servers, it waits for that whole time.
+        """
         name = waiting_for = ""
         with trio.move_on_after(self._settings.propagation_timeout_s):
             for host, digest in digests.items():
@@ -116,6 +125,7 @@ class DnsRecords:
         )
 
     async def _servers_of(self, name: str) -> Sequence[Address]:
+        """Return the name servers to poll for `name`; retry until they are found."""
         while True:
             with suppress(NameServerError):
                 return self._settings.nameservers or await find_name_servers(name, ())
@@ -139,16 +149,16 @@ async def _run(argv: Sequence[str]) -> None:
     )
     output = bytearray()
 
-    async def read() -> None:
+    async def read_stderr_tail() -> None:
         assert process.stderr is not None
         async with process.stderr:
-            async for more in process.stderr:
-                output[:] = (output + more)[-OUTPUT_BYTES_MAX:]
+            async for chunk in process.stderr:
+                output[:] = (output + chunk)[-OUTPUT_BYTES_MAX:]
 
     try:
         with trio.fail_after(COMMAND_S_MAX):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(read)
+                nursery.start_soon(read_stderr_tail)
                 await process.wait()
                 nursery.cancel_scope.deadline = trio.current_time() + OUTPUT_S_MAX
     finally:

@@ -1,24 +1,24 @@
 """Orders and renews ACME certificates, at one node for the whole cluster.
 
-The authority may send its challenge to any node. So each certificate's state is a replicated
-*value*. The node with the lease in that value takes the order through its steps, and sends the
-challenge response to the others. All nodes give the result to their listeners. `acme_schedule`
-decides when a certificate is due, and which node may order it. `meshlb.net.acme_client` talks to
-the authority, in a thread, and is imported when it is first needed.
+The certificate authority (CA) may send its challenge to any node. So each certificate's state, an
+`Issuance`, is a replicated value: a record on which a majority agrees. The node that holds the
+lease in that record takes the order through its steps, and sends the challenge response to the
+others. All nodes give the result to their listeners. `acme_schedule` decides when a certificate is
+due, and which node may order it. `meshlb.net.acme_client` talks to the CA, in a thread, and is
+imported when it is first needed.
 
 The names of a listener start out in one certificate. Names that fail get certificates of their own,
-so that each `acme` table of the configuration becomes a tree of certificates; see
-`meshlb.core.configuration.acme_schedule.shares`.
-
-For example, if a table names a.example and b.example, and b.example fails, the table's own
-certificate is ordered for a.example alone. `shares(...)[0]` is the names that a certificate keeps.
+so that each `acme` table of the configuration becomes a tree of certificates. For example, if a
+table names a.example and b.example, and b.example fails, the table's own certificate is ordered for
+a.example alone. `acme_schedule.shares` divides the names; its first group is those that a
+certificate keeps.
 
 Each certificate has a `_maintain` task that repeats `_do_next`. When work is due, `_begin_task`
 takes the lease, and `_order` places the order, answers its challenges, and stores the certificate.
-Every read or write of the value (an `Issuance`) goes through `_change`, which also updates this
-node's copy and its listeners.
+Every read or write of an `Issuance` goes through `_change`, which also updates this node's copy and
+its listeners.
 
-If a node stops in the middle, its order remains in the value, and the next node continues it.
+If a node stops in the middle, its order remains in the record, and the next node continues it.
 
 Spec: protocol/spec/broadcast.md, B16.
 """
@@ -71,14 +71,16 @@ if TYPE_CHECKING:
 
 
 class ExpectedChallenge(NamedTuple):
-    """Challenges that an authority is about to check; without digests, the certificate exists."""
+    """A broadcast of the challenges that the CA is about to check, or of the end of an order."""
 
     ident: bytes
-    """The identifier of the `acme` table with the names."""
+    """The `ident` of the `acme` table that has the host names."""
     thumbprint: str
     """The thumbprint of the account key."""
     digests: dict[str, bytes]
-    """The digest of the expected response, by name."""
+    """The digest of the expected response, by host name. An empty digest means that the attempt is
+    over. Releases up to 0.2.0.dev0 send no digests.
+    """
 
 
 CERTIFICATES: Final = Topic("certificates", ExpectedChallenge)
@@ -86,30 +88,31 @@ CERTIFICATES: Final = Topic("certificates", ExpectedChallenge)
 vars(CERTIFICATES).update(in_lockdown=True)
 
 CERTIFICATE_KEYS: Final = OWN_KEYS + b"certificate "
-"""The prefix of the keys under which the values are stored."""
+"""The prefix of the keys of the replicated values; a certificate's `ident` follows."""
 
 FILE: Final = "certificates"
-"""The name of the file within the data directory."""
+"""The name of the file in the data directory that has this node's copies of those values."""
 
 START_S: Final = 2.0
-"""How long after its start a node contacts no authority: other nodes of its cluster may be starting
-too, and the authority may send its challenge to any of them."""
+"""How long after its start a node does not contact the CA: other nodes of its cluster may be
+starting too, and the CA may send its challenge to any of them.
+"""
 
 ARRANGE_EVERY_S: Final = 10.0
-"""How often a node re-reads a certificate's shared value, in case it has missed a change."""
+"""How often a node re-reads a certificate's replicated value, in case it has missed a change."""
 
 DEFER_S: Final = 2 * ARRANGE_EVERY_S
 """How long a node without a `dns_command` leaves an order to nodes that have one. Then it tries
 anyway, so that the failure is reported."""
 
 AGAIN_S: Final = 2.0
-"""The pause after the value could not be read or changed."""
+"""The pause if the replicated value is unavailable, or an order has to wait for another one."""
 
 TELL_S: Final = 5.0
-"""How long to wait until the other members know the response to a challenge."""
+"""How long to wait for the other members to acknowledge the response to a challenge."""
 
 SETTLE_S: Final = 0.5
-"""Extra time for the workers of all nodes to learn the response too."""
+"""Extra time for the worker processes of all nodes to learn the response too."""
 
 ORDER_S_MAX: Final = 600.0
 """The time limit for one attempt at an order; it is continued after a pause."""
@@ -118,19 +121,21 @@ POLL_S_MIN, POLL_S_MAX = 0.25, 15.0
 """The shortest and longest pause between two polls of an order; the pause doubles each time."""
 
 RETRY_AFTER_S_MAX: Final = 60.0
-"""The longest pause between polls that an authority can request with Retry-After."""
+"""The longest pause between polls that a CA can request with Retry-After."""
 
 PROOF_S_MAX: Final = 30.0
-"""How long to wait for the authority to validate all names; those that it has not validated by then
-are separated, so that they do not hold up the others."""
+"""How long to wait for the CA to validate all names. Those that it has not validated by then are
+split off, so that they do not hold up the others.
+"""
 
 VERDICT_S_MAX: Final = 15.0
-"""How long to wait for the authority's verdict on the remaining names after an order has failed."""
+"""How long to wait for the CA to decide on the remaining names after an order has failed."""
 
 NAMES_AT_A_TIME: Final = 32
-"""The number of names in one broadcast, so that they fit its payload."""
+"""The number of host names in one broadcast, so that they fit its payload."""
 
 PART: Final = "automatic certificates"
+"""The name of this component in bug reports."""
 
 T = TypeVar("T")
 
@@ -138,7 +143,7 @@ _log = structlog.get_logger("meshlb.certificates")
 
 
 class CertificateStore(Protocol):
-    """`meshlb.core.consensus.value.SharedValues`, or the file of a node without a cluster."""
+    """Stores the state of certificates: the cluster's `SharedValues`, or a lone node's file."""
 
     def clock_ms(self) -> int:
         """Return the time of the clock to which timestamps in the values refer."""
@@ -155,6 +160,7 @@ class WantedCertificate:
 
     acme: AcmeSettings
     challenge: str
+    """The type of challenge: `http-01`, `tls-alpn-01` or `dns-01`."""
     hosts: tuple[str, ...]
 
     @property
@@ -169,28 +175,30 @@ class WantedCertificate:
 
     @property
     def key(self) -> bytes:
-        """The key of the value that all nodes share."""
+        """The key of the replicated value that holds the certificate's `Issuance`."""
         return CERTIFICATE_KEYS + self.ident
 
     @property
     def account_key(self) -> bytes:
-        """The key of the value that holds the private key of the account at the authority."""
+        """The key of the replicated value that holds the private key of the account at the CA."""
         account = f"{self.acme.directory}\n{self.acme.account_id or ''}".encode()
         return OWN_KEYS + b"account " + hashlib.blake2b(account, digest_size=16).digest()
 
 
 def wanted_by(settings: Settings) -> dict[bytes, WantedCertificate]:
     """Return the certificates that listeners ask for, by the `ident` of their settings."""
-    is_asked_by_http = any(
+    serves_port_80 = any(
         listener.protocol == "http" and listener.tls is None and listener.bind.port == 80
         for listener in settings.listeners
     )
-    usual = "http-01" if is_asked_by_http else "tls-alpn-01"
+    default_challenge = "http-01" if serves_port_80 else "tls-alpn-01"
     tables = [listener.tls.acme for listener in settings.listeners if listener.tls is not None]
     return {
         # A running 0.3.1 may import this module late, and its settings have no `dns`.
         acme.ident: WantedCertificate(
-            acme, "dns-01" if getattr(acme, "dns", None) else acme.challenge or usual, acme.hosts
+            acme,
+            "dns-01" if getattr(acme, "dns", None) else acme.challenge or default_challenge,
+            acme.hosts,
         )
         for acme in tables
         if acme is not None
@@ -198,12 +206,13 @@ def wanted_by(settings: Settings) -> dict[bytes, WantedCertificate]:
 
 
 class CertificateIssuer:
-    """Obtains and renews all certificates of one node, during one membership.
+    """Obtains and renews all certificates of one node, during one membership in its cluster.
 
     Attributes:
-        tables: the certificates that the configuration asks for, by `ident`.
-        wanted: all certificates that follow from `tables` after splitting, by `ident`.
-        text_records: the responses to challenges that this node's name server gives, by DNS name.
+        tables: one certificate for each `acme` table of the configuration, by `ident`.
+        wanted: those, and the certificates of names that were split off from them, by `ident`.
+        text_records: the TXT records with which this node's name server answers DNS-01
+            challenges, by DNS name.
     """
 
     def __init__(
@@ -220,12 +229,12 @@ class CertificateIssuer:
 
         Args:
             settings: the configuration of this node.
-            values: the shared values of the cluster; `kept` for a node without a cluster.
-            kept: the local copies of this node.
+            values: the replicated values of the cluster; `kept` for a node without a cluster.
+            kept: this node's copies of those values on its disk.
             show: makes all listeners use certificates and answer challenges.
             tell: broadcasts to all other members, and waits a limited time for their
                 acknowledgements.
-            open_client: connects to an authority, with the private key of the account.
+            open_client: connects to a CA, with the private key of the account.
         """
         self._name = settings.node.name
         self._values = values
@@ -235,29 +244,34 @@ class CertificateIssuer:
         self._open_client = open_client or _open_client
         self._random = random.Random(secrets.randbits(64))
         self._known: dict[bytes, Issuance] = {}
-        """This node's latest copy of each certificate's value, by `ident`."""
+        """This node's latest copy of each certificate's replicated state, by `ident`."""
         self._responses: dict[str, ChallengeResponse] = {}
-        """The latest challenge response heard or read for each name."""
+        """The latest challenge response for each host name, from a broadcast or from that state."""
         self._legacy_orders: dict[bytes, str] = {}
-        """Account thumbprints, by the tables whose names a release up to 0.2.0.dev0 may order."""
+        """The account thumbprint for each `acme` table for which a release up to 0.2.0.dev0 may be
+        ordering. Such a release sends no digests, so any HTTP challenge is answered.
+        """
         self._wakeups: dict[bytes, trio.Event] = {}
         self._early_retries: dict[bytes, bool] = {}
         """Certificates to retry sooner than planned, each mapped to whether to retry at once."""
         self._contact_unchecked: set[bytes] = set()
-        """Certificates whose authority may not know the current contact address yet."""
+        """Certificates whose CA may not know the current contact address yet."""
         self._under_way: set[str] = set()
-        """The names for which this node is talking to an authority now."""
+        """The host names for which this node is talking to a CA now."""
         self._asked: dict[bytes, tuple[str, ...]] = {}
-        """The names whose challenges the other members answer, by certificate."""
+        """The host names whose challenges this node has broadcast, by certificate."""
         self._deferred_at: dict[bytes, float] = {}
         """When this node began to leave a certificate to others; see `DEFER_S`."""
         self._bug_backoffs: dict[bytes, tuple[int, float]] = {}
-        """For each certificate, the attempts in a row that a bug has ended, and until when this
-        node leaves the authority alone. The bug may keep that pause out of the shared value."""
+        """For each certificate: (how many attempts in a row a bug has ended, until when this node
+        does not contact the CA). The bug may keep that pause out of the replicated value.
+        """
         self.text_records: dict[str, list[str]] = {}
         self._at_listeners = acme_schedule.NOTHING_ISSUED
+        """The certificates and challenge responses that the listeners were given last."""
         self._wanted_changed = trio.Event()
         self._new_keyring: Keyring | None = None
+        """The keyring with which the local copies still have to be re-encrypted, if any."""
         self._first_contact_at = math.inf
         self.tables: dict[bytes, WantedCertificate] = {}
         self.wanted: dict[bytes, WantedCertificate] = {}
@@ -277,13 +291,14 @@ class CertificateIssuer:
         self._update_wanted()
         self._contact_unchecked = {*self.wanted}
         for ident in before.keys() & self.wanted.keys():
-            self._early_retries[ident] = before[ident] != self.wanted[ident]
+            settings_changed = before[ident] != self.wanted[ident]
+            self._early_retries[ident] = settings_changed
             self._wake(ident)
 
     def known(self) -> list[tuple[tuple[str, ...], Issuance]]:
-        """Return the names of each certificate, and what this node knows of it."""
-        found = ((wanted.hosts, self._known[ident]) for ident, wanted in self.wanted.items())
-        return [(acme_schedule.shares(hosts, known)[0], known) for hosts, known in found]
+        """Return, for each wanted certificate, its host names and its last known state."""
+        states = ((wanted.hosts, self._known[ident]) for ident, wanted in self.wanted.items())
+        return [(acme_schedule.shares(hosts, issuance)[0], issuance) for hosts, issuance in states]
 
     async def run(self) -> None:
         """Obtain and renew all certificates until cancelled; clients must be served by then."""
@@ -293,6 +308,7 @@ class CertificateIssuer:
             nursery.start_soon(keep_running, PART, self._reencrypt)
             while True:
                 self._wanted_changed = trio.Event()
+                # Run one `_maintain` task for each wanted certificate.
                 for ident in [*tasks.keys() - self.wanted.keys()]:
                     tasks.pop(ident).cancel()
                     self._deferred_at.pop(ident, None)
@@ -319,46 +335,50 @@ class CertificateIssuer:
                         reason=str(error),
                     )
                 else:
-                    self._new_keyring = None if self._new_keyring is keyring else self._new_keyring
+                    if self._new_keyring is keyring:  # No newer one has arrived meanwhile.
+                        self._new_keyring = None
             await trio.sleep(ARRANGE_EVERY_S)
 
     # Messages between members --------------------------------------------------------------
 
     def receive(self, sender: NodeName, asked: ExpectedChallenge) -> None:
-        """Note an upcoming challenge to a member, or that a member has obtained a certificate."""
+        """Handle a member's broadcast: serve its challenge responses, and re-read the state."""
         ident, thumbprint, digests = asked
         table = self.tables.get(ident)
         if table is None:
-            return
-        if not digests:
+            return  # This node's configuration has no such table.
+        if not digests:  # The sender runs a release up to 0.2.0.dev0.
             self._legacy_orders[ident] = thumbprint
         for name in digests.keys() & {*table.hosts}:
             self._responses[name] = ChallengeResponse(thumbprint, digests[name])
         self._update_listeners()
-        for each in self._tree(table):
-            self._wake(each.ident)
+        for certificate in self._tree(table):
+            self._wake(certificate.ident)
 
     def _wake(self, ident: bytes) -> None:
         self._wakeups.setdefault(ident, trio.Event()).set()
 
     def _tree(self, table: WantedCertificate) -> Iterator[WantedCertificate]:
-        """Yield the certificates among which the names of a table are divided, its own first."""
-        left = [table]
-        for wanted in left:
+        """Yield a table's own certificate, and then all that were split off from it."""
+        queue = [table]
+        for wanted in queue:  # The list grows during the loop.
             yield wanted
-            known = self._known.setdefault(wanted.ident, Issuance())
-            _, *others = acme_schedule.shares(wanted.hosts, known)
-            left += [replace(wanted, hosts=hosts) for hosts in others]
+            issuance = self._known.setdefault(wanted.ident, Issuance())
+            _, *split_off = acme_schedule.shares(wanted.hosts, issuance)
+            queue += [replace(wanted, hosts=hosts) for hosts in split_off]
 
     def _table_of(self, wanted: WantedCertificate) -> WantedCertificate:
-        return next((t for t in self.tables.values() if wanted in self._tree(t)), wanted)
+        """Return the certificate of the `acme` table from which `wanted` stems, or else itself."""
+        return next(
+            (table for table in self.tables.values() if wanted in self._tree(table)), wanted
+        )
 
     def _update_wanted(self) -> None:
-        """Derive the wanted certificates from what is known of them."""
+        """Recompute `wanted` from the tables and the names that were split off."""
         wanted: dict[bytes, WantedCertificate] = {}
         for table in self.tables.values():
-            for each in self._tree(table):
-                wanted.setdefault(each.ident, each)
+            for certificate in self._tree(table):
+                wanted.setdefault(certificate.ident, certificate)
         if wanted.keys() != self.wanted.keys():
             self._wanted_changed.set()
         self.wanted = wanted
@@ -366,29 +386,32 @@ class CertificateIssuer:
         self._forget_unwanted()
 
     def _forget_unwanted(self) -> None:
-        """Forget former certificates once they are neither served nor in the node's file."""
+        """Forget certificates that are no longer wanted, served or stored on this node's disk."""
         served = {pair.chain for table in self.tables.values() for pair in self._pairs(table)}
         for ident in self._known.keys() - self.wanted.keys():
-            is_kept = self._kept.get(CERTIFICATE_KEYS + ident) is not None
-            if not (is_kept or ident in self._wakeups or self._known[ident].chain in served):
+            is_on_disk = self._kept.get(CERTIFICATE_KEYS + ident) is not None
+            if not (is_on_disk or ident in self._wakeups or self._known[ident].chain in served):
                 del self._known[ident]
 
     def _update_listeners(self) -> None:
         """Give the listeners the certificates and challenge responses, if these have changed."""
         pairs = {ident: self._pairs(table) for ident, table in self.tables.items()}
-        answers = self._answers()
-        self.text_records = self._text_records(answers)
-        asked = {name for table in self.tables.values() if not table.dns for name in table.hosts}
+        responses = self._answers()
+        self.text_records = self._text_records(responses)
+        # DNS-01 challenges are not answered by the listeners.
+        listener_hosts = {
+            name for table in self.tables.values() if not table.dns for name in table.hosts
+        }
         issued = IssuedCertificates(
-            {ident: each for ident, each in pairs.items() if each},
-            {name: each for name, each in answers.items() if name in asked},
+            {ident: table_pairs for ident, table_pairs in pairs.items() if table_pairs},
+            {name: response for name, response in responses.items() if name in listener_hosts},
         )
         if issued != self._at_listeners:
             self._give_to_listeners(issued)
             self._at_listeners = issued
 
     def _text_records(
-        self, answers: Mapping[str, tuple[ChallengeResponse, ...]]
+        self, responses: Mapping[str, tuple[ChallengeResponse, ...]]
     ) -> dict[str, list[str]]:
         """Return the TXT records to serve; a domain and its wildcard share one name."""
         records: dict[str, list[str]] = {}
@@ -397,88 +420,104 @@ class CertificateIssuer:
                 for host in table.hosts:
                     texts = records.setdefault(record_name(host, table.dns.alias), [])
                     texts += [
-                        record_text(one.digest) for one in answers.get(host, ()) if one.digest
+                        record_text(response.digest)
+                        for response in responses.get(host, ())
+                        if response.digest
                     ]
         return records
 
     def _pairs(self, table: WantedCertificate) -> tuple[CertificatePair, ...]:
-        """Return all certificates for the names of a table."""
-        own = [self._known[each.ident] for each in self._tree(table)]
-        found = [known for known in own if known.chain]
-        served = {name for known in found for name in known.names.split()}
-        found += acme_schedule.stand_ins({*table.hosts} - served, self._known.values())
-        return tuple(dict.fromkeys(CertificatePair(known.chain, known.key) for known in found))
+        """Return the chains and keys that listeners serve for the host names of a table."""
+        states = [self._known[certificate.ident] for certificate in self._tree(table)]
+        issued = [issuance for issuance in states if issuance.chain]
+        covered = {name for issuance in issued for name in issuance.names.split()}
+        # For names without a certificate yet, use other certificates that cover them.
+        issued += acme_schedule.stand_ins({*table.hosts} - covered, self._known.values())
+        return tuple(
+            dict.fromkeys(CertificatePair(issuance.chain, issuance.key) for issuance in issued)
+        )
 
     def _answers(self) -> dict[str, tuple[ChallengeResponse, ...]]:
-        """Return the responses to all current challenges, by name."""
+        """Return the responses to all current challenges by host name, the latest last."""
+        # An empty digest makes the listeners answer any challenge with the thumbprint.
         found = [
             (name, ChallengeResponse(thumbprint, b""))
             for ident, thumbprint in self._legacy_orders.items()
             if ident in self.tables
             for name in self.tables[ident].hosts
         ]
-        for names, known in self.known():
-            if not known.order or not known.thumbprint:
-                continue
-            if not known.digests:  # A release up to 0.2.0.dev0, which answers any HTTP challenge.
-                found += [(name, ChallengeResponse(known.thumbprint, b"")) for name in names]
+        for names, issuance in self.known():
+            if not issuance.order or not issuance.thumbprint:
+                continue  # No challenge is pending.
+            # A release up to 0.2.0.dev0 stores no digests, and answers any HTTP challenge.
+            if not issuance.digests:
+                found += [(name, ChallengeResponse(issuance.thumbprint, b"")) for name in names]
             found += [
-                (n, ChallengeResponse(known.thumbprint, each))
-                for n, each in known.digests.items()
-                if each
+                (host, ChallengeResponse(issuance.thumbprint, digest))
+                for host, digest in issuance.digests.items()
+                if digest
             ]
-        found += [(name, answer) for name, answer in self._responses.items() if answer.digest]
-        answers: dict[str, tuple[ChallengeResponse, ...]] = {}
-        for name, answer in found:
-            answers[name] = (*(each for each in answers.get(name, ()) if each != answer), answer)
-        return answers
+        found += [(name, response) for name, response in self._responses.items() if response.digest]
+
+        # Group by name. A repeated response moves to the end.
+        by_name: dict[str, tuple[ChallengeResponse, ...]] = {}
+        for name, response in found:
+            by_name[name] = (
+                *(other for other in by_name.get(name, ()) if other != response),
+                response,
+            )
+        return by_name
 
     async def _wake_others(
         self, wanted: WantedCertificate, thumbprint: str, digests: Mapping[str, bytes]
     ) -> None:
-        """Make all other members answer the authority's challenge, and read the value."""
-        ident, pairs = self._table_of(wanted).ident, [*digests.items()]
+        """Broadcast challenge responses, which also makes the members re-read the state."""
+        ident = self._table_of(wanted).ident
+        pairs = [*digests.items()]
         for start in range(0, len(pairs), NAMES_AT_A_TIME):
-            some = dict(pairs[start : start + NAMES_AT_A_TIME])
-            receipt = await self._broadcast(ExpectedChallenge(ident, thumbprint, some))
+            batch = dict(pairs[start : start + NAMES_AT_A_TIME])
+            receipt = await self._broadcast(ExpectedChallenge(ident, thumbprint, batch))
             if receipt.waiting_for:
                 _log.warning(
                     "some members have not confirmed the ACME challenge; ordering anyway",
                     members=receipt.waiting_for,
                 )
 
-    # The value -----------------------------------------------------------------------------
+    # The replicated state ------------------------------------------------------------------
 
     async def _change(
         self, wanted: WantedCertificate, step: Callable[[Issuance, int], Issuance | None]
     ) -> Issuance | None:
-        """Change the value to the result of `step`, which gets it and the time.
+        """Apply `step` to a certificate's replicated state, and update this node's copies.
 
-        Returns None if `step` returned None, and the new value otherwise.
+        `step` gets the state and the time in milliseconds, and returns the new state, or None to
+        make no change. Its result is returned.
 
         Raises:
-            ValuesError, StoreError: the value cannot be changed now.
+            ValuesError, StoreError: the state cannot be changed now.
         """
 
-        def change(present: Value | None) -> tuple[Value | None, tuple[Issuance, bool]]:
-            before = Issuance() if present is None else _unpacked(present)
+        def apply_step(stored: Value | None) -> tuple[Value | None, tuple[Issuance, bool]]:
+            """Return (the value to store, (the resulting state, whether `step` gave one))."""
+            before = Issuance() if stored is None else _unpacked(stored)
             after = step(before, self._values.clock_ms())
             if after is None or after == before:
-                return present, (before, after is not None)
+                return stored, (before, after is not None)
             return Value(acme_schedule.pack(after), after.kept_until_ms), (after, True)
 
-        state, is_done = await self._values.change(wanted.key, change)
+        state, is_accepted = await self._values.change(wanted.key, apply_step)
         ident = wanted.ident
         if ident in self.wanted and (state != self._known[ident] or ident in self._legacy_orders):
             self._learn(ident, state)
-            if self._kept is not self._values:
+            if self._kept is not self._values:  # A lone node has just written its file.
                 value = Value(acme_schedule.pack(state), state.kept_until_ms)
                 await self._kept.change(wanted.key, lambda _: (value, None))
-        return state if is_done else None
+        return state if is_accepted else None
 
     def _learn(self, ident: bytes, state: Issuance) -> None:
-        """Adopt the shared value of a certificate."""
-        before, self._known[ident] = self._known[ident], state
+        """Take over a certificate's replicated state, and update the listeners."""
+        before = self._known[ident]
+        self._known[ident] = state
         self._legacy_orders.pop(ident, None)
         if state.digests != before.digests:
             for name in before.digests:
@@ -497,10 +536,11 @@ class CertificateIssuer:
         """Keep one certificate up to date until `scope` is cancelled."""
         has_run = False
 
-        async def follow() -> None:
+        async def repeat_steps() -> None:
             nonlocal has_run
             if has_run:
-                self._update_wanted()  # After a failure, listeners may lack a new certificate.
+                # A bug has ended the last run, so the listeners may lack a new certificate.
+                self._update_wanted()
             has_run = True
             while (wanted := self.wanted.get(ident)) is not None:
                 wakeup = self._wakeups[ident] = trio.Event()
@@ -512,37 +552,42 @@ class CertificateIssuer:
             names = acme_schedule.shares(self.wanted[ident].hosts, self._known[ident])[0]
             if not acme_schedule.stand_ins(names, self._known.values()):
                 _log.warning("serving a self-signed certificate until one is issued", names=names)
-            await keep_running(PART, follow)
+            await keep_running(PART, repeat_steps)
 
     async def _do_next(self, wanted: WantedCertificate) -> float:
-        """Perform the next step if it is due, and return in how many seconds to look again."""
+        """Perform the next step if it is due; return the seconds until the next check."""
         retry_at_once = self._early_retries.pop(wanted.ident, None)
         checks_contact = wanted.ident in self._contact_unchecked
 
         def reschedule(state: Issuance, at_ms: int) -> Issuance:
             if checks_contact and state.chain and state.contact != (wanted.acme.contact or ""):
+                # Poll the CA now: that also updates the contact address.
                 state = replace(state, ask_ms=at_ms)
             if retry_at_once is None:
                 return state
             return acme_schedule.expedited(state, at_ms, at_once=retry_at_once)
 
         try:
-            known = await self._change(wanted, reschedule)
-            assert known is not None
+            issuance = await self._change(wanted, reschedule)
+            assert issuance is not None
             self._contact_unchecked.discard(wanted.ident)
             now_ms = self._values.clock_ms()
-            step = acme_schedule.next_step(known, self._name, now_ms)
+            step = acme_schedule.next_step(issuance, self._name, now_ms)
             if step.task is IssuanceTask.WAIT:
                 self._deferred_at.pop(wanted.ident, None)
                 return (step.at_ms - now_ms) / SECOND_MS
+
             _, backoff_until = self._bug_backoffs.get(wanted.ident, (0, -math.inf))
-            if (early_s := max(self._first_contact_at, backoff_until) - trio.current_time()) > 0:
-                return early_s
+            delay_s = max(self._first_contact_at, backoff_until) - trio.current_time()
+            if delay_s > 0:
+                return delay_s
             if self._leaves_to_others(wanted):
                 return AGAIN_S
-            names = {*acme_schedule.shares(wanted.hosts, known)[0]}
-            if self._under_way & names:  # One name with two challenges has two valid responses.
+            names = {*acme_schedule.shares(wanted.hosts, issuance)[0]}
+            # Two orders for one name at a time would give that name two valid responses.
+            if self._under_way & names:
                 return AGAIN_S
+
             self._under_way |= names
             try:
                 has_run = await self._begin_task(wanted, step.task)
@@ -561,7 +606,10 @@ class CertificateIssuer:
             return AGAIN_S
 
     def _back_off(self, ident: bytes) -> None:
-        """Pause as after a refusal; authorities allow only a few orders for the same names."""
+        """Pause this certificate's orders after a bug, as if the CA had refused one.
+
+        CAs allow only a few orders for the same names.
+        """
         failures, _ = self._bug_backoffs.get(ident, (0, 0.0))
         pause_s = acme_schedule.PAUSES_S[min(failures, len(acme_schedule.PAUSES_S) - 1)]
         self._bug_backoffs[ident] = failures + 1, trio.current_time() + pause_s
@@ -574,38 +622,41 @@ class CertificateIssuer:
         return now < self._deferred_at.setdefault(wanted.ident, now) + DEFER_S
 
     async def _begin_task(self, wanted: WantedCertificate, task: IssuanceTask) -> bool:
-        """Contact the authority unless another node is doing so; return whether this node did."""
-        known = await self._change(
-            wanted, lambda state, at: acme_schedule.held(state, self._name, at)
+        """Take the lease, and perform `task`; return False if another node holds the lease."""
+        issuance = await self._change(
+            wanted, lambda state, at_ms: acme_schedule.held(state, self._name, at_ms)
         )
-        if known is None:
+        if issuance is None:
             return False
-        trouble: ValuesError | StoreError | None = None
+
+        store_error: ValuesError | StoreError | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._renew_lease, wanted, nursery.cancel_scope)
             try:
-                await self._try(wanted, known, task)
-            except (ValuesError, StoreError) as error:  # A nursery would wrap it.
-                trouble = error
+                await self._try(wanted, issuance, task)
+            except (ValuesError, StoreError) as error:  # Keep it out of an `ExceptionGroup`.
+                store_error = error
             nursery.cancel_scope.cancel()
-        if trouble is not None:
-            raise trouble
-        # Members that receive an empty digest forget the challenge response, and read the value.
-        asked = self._asked.pop(wanted.ident, wanted.hosts[:1])
-        thumbprint = self._known.get(wanted.ident, known).thumbprint
-        await self._wake_others(wanted, thumbprint, dict.fromkeys(asked, b""))
+        if store_error is not None:
+            raise store_error
+
+        # Members that receive an empty digest forget the challenge response, and re-read the state.
+        challenged_names = self._asked.pop(wanted.ident, wanted.hosts[:1])
+        thumbprint = self._known.get(wanted.ident, issuance).thumbprint
+        await self._wake_others(wanted, thumbprint, dict.fromkeys(challenged_names, b""))
         return True
 
-    async def _try(self, wanted: WantedCertificate, known: Issuance, task: IssuanceTask) -> None:
-        """Perform `task`; an error of any kind is noted, and never stops the node."""
+    async def _try(self, wanted: WantedCertificate, issuance: Issuance, task: IssuanceTask) -> None:
+        """Perform `task`. An error of the CA, or a bug, is recorded as a failed attempt."""
         try:
             if task is IssuanceTask.ORDER:
-                await self._order(wanted, known)
+                await self._order(wanted, issuance)
             else:
-                await self._ask_for_renewal(wanted, known)
+                await self._ask_for_renewal(wanted, issuance)
             self._bug_backoffs.pop(wanted.ident, None)
         except AuthorityError as error:
-            if error.ends_order or known.failures + 1 >= acme_schedule.PERSISTENT_FAILURES:
+            if error.ends_order or issuance.failures + 1 >= acme_schedule.PERSISTENT_FAILURES:
+                # Recording this failure drops the order, and with it the list of its DNS records.
                 await self._remove_records(wanted)
             await self._note_failure(wanted, error)
         except (ValuesError, StoreError):
@@ -621,68 +672,70 @@ class CertificateIssuer:
         while True:
             await trio.sleep(acme_schedule.LEASE_MS / SECOND_MS / 3)
             try:
-                held = await self._change(wanted, self._while_held(lambda state, _: state))
+                renewed = await self._change(wanted, self._while_held(lambda state, _: state))
             except (ValuesError, StoreError):
-                held = None
-            if held is None:
+                renewed = None
+            if renewed is None:
                 ordering.cancel()
                 return
 
     def _while_held(
         self, step: Callable[[Issuance, int], Issuance]
     ) -> Callable[[Issuance, int], Issuance | None]:
-        """Wrap `step` so that it changes the value only while this node holds the lease."""
+        """Wrap `step` so that it runs only while this node holds the lease, and renews that."""
 
         def change(state: Issuance, at_ms: int) -> Issuance | None:
             if state.holder != self._name:
                 return None
-            held = acme_schedule.held(state, self._name, at_ms)
-            return None if held is None else step(held, at_ms)
+            renewed = acme_schedule.held(state, self._name, at_ms)
+            return None if renewed is None else step(renewed, at_ms)
 
         return change
 
-    # Communication with the authority ------------------------------------------------------
+    # Communication with the CA -------------------------------------------------------------
 
     async def _client(self, wanted: WantedCertificate) -> "AuthorityClient":
         """Return a client for the cluster's account, which is created on first use."""
         from meshlb.net.tls.made_certificates import new_key
 
-        fresh = Value(new_key())
+        # The new key is stored only if the cluster has no account key yet.
+        candidate = Value(new_key())
         key = await self._values.change(
             wanted.account_key,
-            lambda present: (present or fresh, (present or fresh).data),
+            lambda stored: (stored or candidate, (stored or candidate).data),
         )
         return await _in_thread(partial(self._open_client, wanted.acme, key))
 
-    async def _order(self, wanted: WantedCertificate, known: Issuance) -> None:
+    async def _order(self, wanted: WantedCertificate, issuance: Issuance) -> None:
         """Obtain a certificate, continuing the pending order if there is one."""
         client = await self._client(wanted)
         try:
-            order, known = await self._resume_or_place_order(client, wanted, known)
-            end_at = trio.current_time() + ORDER_S_MAX
+            order, issuance = await self._resume_or_place_order(client, wanted, issuance)
+            deadline = trio.current_time() + ORDER_S_MAX
             while order.status not in ("valid", "invalid"):
                 if order.status == "pending":
-                    begun_at = trio.current_time()
+                    challenges_started_at = trio.current_time()
                     await self._answer_challenges(client, wanted, order)
-                    end_at += trio.current_time() - begun_at  # DNS has its own time limits.
+                    # That time does not count, since DNS has its own time limits.
+                    deadline += trio.current_time() - challenges_started_at
                 elif order.status == "ready":
-                    await _in_thread(partial(client.finalize, order, known.order_key))
-                order = await self._poll_order(client, order, end_at)
+                    await _in_thread(partial(client.finalize, order, issuance.order_key))
+                order = await self._poll_order(client, order, deadline)
             if order.status == "invalid":
                 raise await self._refusal(client, order)
             chain = await _in_thread(partial(client.download, order))
             await self._remove_records(wanted)
-            await self._store_certificate(wanted, order, CertificatePair(chain, known.order_key))
+            await self._store_certificate(wanted, order, CertificatePair(chain, issuance.order_key))
         finally:
             client.close()
 
     async def _resume_or_place_order(
-        self, client: "AuthorityClient", wanted: WantedCertificate, known: Issuance
+        self, client: "AuthorityClient", wanted: WantedCertificate, issuance: Issuance
     ) -> "tuple[Order, Issuance]":
-        """Return the pending order, or a new one."""
-        if known.order:
+        """Return the pending order if it is still usable, or else a new one; and the state."""
+        if issuance.order:
             try:
-                order = await _in_thread(partial(client.look, known.order))
+                order = await _in_thread(partial(client.look, issuance.order))
             except AuthorityError as error:
                 if not error.ends_order:
                     raise
@@ -691,53 +744,58 @@ class CertificateIssuer:
                     _log.info(
                         "resuming a certificate order", names=order.names, status=order.status
                     )
-                    return order, known
+                    return order, issuance
+            # The pending order has failed.
             await self._remove_records(wanted)
         from meshlb.net.tls.made_certificates import new_key
 
         key = new_key()
-        names = acme_schedule.shares(wanted.hosts, known)[0]
-        order = await _in_thread(partial(client.order, names, predecessor=known.chain))
+        names = acme_schedule.shares(wanted.hosts, issuance)[0]
+        order = await _in_thread(partial(client.order, names, predecessor=issuance.chain))
         event = "certificate order placed; awaiting issuance by this authority"
         _log.info(event, names=names, by=wanted.acme.directory)
 
-        def begin(state: Issuance, _: int) -> Issuance:
+        def record_order(state: Issuance, _: int) -> Issuance:
             digests = {names[0]: b""}  # No challenge is known yet.
             state = replace(state, contact=wanted.acme.contact or "")
             return replace(state, order=order.url, order_key=key, digests=digests)
 
-        return order, await self._update_as_holder(wanted, begin)
+        return order, await self._update_as_holder(wanted, record_order)
 
     async def _poll_order(
-        self, client: "AuthorityClient", order: "Order", end_at: float
+        self, client: "AuthorityClient", order: "Order", deadline: float
     ) -> "Order":
-        """Poll an order until its status changes."""
+        """Poll an order until its status changes.
+
+        Raises:
+            AuthorityError: `deadline` has passed, or the CA has validated only some names in time.
+        """
         pause_s = POLL_S_MIN
-        judged_at = trio.current_time() + PROOF_S_MAX
+        validation_deadline = trio.current_time() + PROOF_S_MAX
         while True:
             await trio.sleep(max(pause_s, min(client.retry_after_s or 0.0, RETRY_AFTER_S_MAX)))
             polled = await _in_thread(partial(client.look, order.url))
             if polled.status != order.status:
                 return polled
-            if trio.current_time() > end_at:
+            if trio.current_time() > deadline:
                 raise AuthorityError(
                     "the authority is slow to respond; the order will be checked again later"
                 )
-            if order.status == "pending" and trio.current_time() > judged_at:
-                judged_at = math.inf
-                _, undecided = await _in_thread(partial(client.refusal, order))
-                if len(undecided) < len(order.names):
-                    reason = f"the authority has not finished validating {', '.join(undecided)}"
-                    raise AuthorityError(reason, ends_order=True, blamed=undecided)
+            if order.status == "pending" and trio.current_time() > validation_deadline:
+                validation_deadline = math.inf  # This is checked only once.
+                _, pending_names = await _in_thread(partial(client.refusal, order))
+                if len(pending_names) < len(order.names):
+                    reason = f"the authority has not finished validating {', '.join(pending_names)}"
+                    raise AuthorityError(reason, ends_order=True, blamed=pending_names)
             pause_s = min(2 * pause_s, POLL_S_MAX)
 
     async def _refusal(self, client: "AuthorityClient", order: "Order") -> AuthorityError:
-        """Return why an order has failed, once the authority has judged all of its names."""
+        """Return why an order has failed, once the CA has decided on all of its names."""
         pause_s = POLL_S_MIN
-        end_at = trio.current_time() + VERDICT_S_MAX
+        deadline = trio.current_time() + VERDICT_S_MAX
         while True:
-            refusal, undecided = await _in_thread(partial(client.refusal, order))
-            if not undecided or trio.current_time() > end_at:
+            refusal, pending_names = await _in_thread(partial(client.refusal, order))
+            if not pending_names or trio.current_time() > deadline:
                 return refusal
             await trio.sleep(pause_s)
             pause_s *= 2
@@ -745,22 +803,23 @@ class CertificateIssuer:
     async def _answer_challenges(
         self, client: "AuthorityClient", wanted: WantedCertificate, order: "Order"
     ) -> None:
-        """Make all nodes answer the upcoming challenges, then have the authority check them."""
-        questions = await _in_thread(partial(client.questions, order, wanted.challenge))
-        if not questions:
+        """Make all nodes answer the upcoming challenges, and then have the CA check them."""
+        challenges = await _in_thread(partial(client.questions, order, wanted.challenge))
+        if not challenges:
             return
         thumbprint = client.thumbprint
-        digests = {question.name: question.digest for question in questions}
+        digests = {challenge.name: challenge.digest for challenge in challenges}
         if wanted.dns is not None:
-            if not digests.keys() <= {*wanted.hosts}:  # They would reach the user's program.
+            # A name that was not ordered must not be passed to the user's `dns_command`.
+            if not digests.keys() <= {*wanted.hosts}:
                 reason = "the authority asks for proof of a name that was not ordered"
                 raise AuthorityError(reason, ends_order=True)
-            # The authority may still be checking records of the node that began the order.
+            # The CA may still be checking records of the node that began the order.
             digests = self._published(wanted) | digests
         await self._update_as_holder(
             wanted, lambda state, _: replace(state, thumbprint=thumbprint, digests=digests)
         )
-        # A release up to 0.2.0.dev0 reads only this value.
+        # A release up to 0.2.0.dev0 reads only the state of the table's own certificate.
         if wanted.dns is None and (table := self._table_of(wanted)) != wanted:
             await self._change(
                 table, lambda state, _: replace(state, digests={**state.digests, **digests})
@@ -770,11 +829,11 @@ class CertificateIssuer:
         if (records := self._records(wanted)) is not None:
             await records.publish(digests)
         await trio.sleep(SETTLE_S)
-        for question in questions:
-            await _in_thread(partial(client.answer, question))
+        for challenge in challenges:
+            await _in_thread(partial(client.answer, challenge))
 
     def _records(self, wanted: WantedCertificate) -> "DnsRecords | None":
-        """Return the access to other name servers; None if the nodes answer the challenge."""
+        """Return the updater of other name servers; None if the nodes answer the challenge."""
         if wanted.dns is None or wanted.dns.by == "nodes":
             return None
         from meshlb.node.acme.dns_records import DnsRecords
@@ -782,12 +841,12 @@ class CertificateIssuer:
         return DnsRecords(wanted.dns, self._node.dns_command)
 
     def _published(self, wanted: WantedCertificate) -> dict[str, bytes]:
-        """Return the responses that any node has given in the order under way."""
+        """Return the digests that any node has published for the pending order, by host name."""
         digests = self._known[wanted.ident].digests
         return {name: digests[name] for name in wanted.hosts if digests.get(name)}
 
     async def _remove_records(self, wanted: WantedCertificate) -> None:
-        """Remove the order's DNS records before the shared value forgets which they are."""
+        """Remove the order's DNS records, before the replicated state forgets which they are."""
         if (records := self._records(wanted)) is not None:
             await records.remove(self._published(wanted))
 
@@ -795,38 +854,42 @@ class CertificateIssuer:
         self, wanted: WantedCertificate, order: "Order", pair: CertificatePair
     ) -> None:
         begins_ms, ends_ms = _lifetime(pair.chain)
-        times = {"begins_ms": begins_ms, "ends_ms": ends_ms}
+        validity = {"begins_ms": begins_ms, "ends_ms": ends_ms}
         draw = self._random.random()
         names = order.names
-        known = await self._update_as_holder(
+        issuance = await self._update_as_holder(
             wanted,
-            lambda state, at: acme_schedule.issued(state, pair, names, at, draw=draw, **times),
+            lambda state, at_ms: acme_schedule.issued(
+                state, pair, names, at_ms, draw=draw, **validity
+            ),
         )
         _log.info(
             "certificate issued; it will be renewed on this date",
             names=names,
-            renewed=_day(known.renew_ms),
+            renewed=_day(issuance.renew_ms),
         )
 
     async def _update_as_holder(
         self, wanted: WantedCertificate, step: Callable[[Issuance, int], Issuance]
     ) -> Issuance:
-        known = await self._change(wanted, self._while_held(step))
-        if known is None:
+        """Apply `step` as the holder of the lease; raise `ValuesError` if the lease is lost."""
+        issuance = await self._change(wanted, self._while_held(step))
+        if issuance is None:
             raise ValuesError("TRYAGAIN", "another node has taken over the certificate order")
-        return known
+        return issuance
 
-    async def _ask_for_renewal(self, wanted: WantedCertificate, known: Issuance) -> None:
-        """Ask when to renew, which needs no account, and update a changed contact address."""
+    async def _ask_for_renewal(self, wanted: WantedCertificate, issuance: Issuance) -> None:
+        """Poll the CA for its suggested renewal time (ARI); update a changed contact address."""
         renew_ms, ask_after_s = None, None
-        contact = known.contact
+        contact = issuance.contact
         try:
             client = await self._client(wanted)
             try:
                 if (wanted.acme.contact or "") != contact:
+                    # Only this needs the account; the poll itself does not.
                     await _in_thread(client.sign_in)
                     contact = wanted.acme.contact or ""
-                renewal = await _in_thread(partial(client.renewal, known.chain))
+                renewal = await _in_thread(partial(client.renewal, issuance.chain))
             finally:
                 client.close()
         except AuthorityError as error:
@@ -837,28 +900,29 @@ class CertificateIssuer:
         else:
             ask_after_s = renewal.ask_after_s
             renew_ms = None if renewal.at is None else round(renewal.at * SECOND_MS)
-            if renewal.see:
-                names = known.names.split()
+            if renewal.see:  # The URL of an explanation.
+                names = issuance.names.split()
                 _log.info(
                     "the certificate authority gave an explanation for the renewal time",
                     names=names,
                     see=renewal.see,
                 )
 
-        def note(state: Issuance, at_ms: int) -> Issuance:
+        def record_result(state: Issuance, at_ms: int) -> Issuance:
             state = replace(state, contact=contact)
             return acme_schedule.advised(state, at_ms, renew_ms=renew_ms, ask_after_s=ask_after_s)
 
-        await self._update_as_holder(wanted, note)
+        await self._update_as_holder(wanted, record_result)
 
     # Failures ------------------------------------------------------------------------------
 
     async def _note_failure(self, wanted: WantedCertificate, error: AuthorityError) -> None:
-        """Make all nodes wait after a failure, and separate the names that caused it."""
-        known = self._known.get(wanted.ident, Issuance())
-        names, *_ = acme_schedule.shares(wanted.hosts, known)
+        """Record a failure, so that all nodes back off, and split off the names that caused it."""
+        issuance = self._known.get(wanted.ident, Issuance())
+        names, *_ = acme_schedule.shares(wanted.hosts, issuance)
         split_off: tuple[str, ...] = ()
-        is_refusal = error.was_reached or known.failures >= acme_schedule.PERSISTENT_FAILURES
+        # An error of the CA's own counts as a refusal of names only if it persists.
+        is_refusal = error.was_reached or issuance.failures >= acme_schedule.PERSISTENT_FAILURES
         if error.blamed is not None and is_refusal:
             split_off = acme_schedule.outcasts(names, error.blamed)
 
@@ -879,19 +943,23 @@ class CertificateIssuer:
             return acme_schedule.without(state, split_off, soon_ms=at_ms)
 
         if split_off:
-            own = replace(wanted, hosts=split_off)
+            # The split-off names get a state of their own, and the failure is recorded there.
+            split_certificate = replace(wanted, hosts=split_off)
             after = await self._change(
-                own, lambda state, at: fail(acme_schedule.inherited(state, known, split_off), at)
+                split_certificate,
+                lambda state, at: fail(acme_schedule.inherited(state, issuance, split_off), at),
             )
             await self._change(wanted, self._while_held(leave_out))
         else:
             after = await self._change(wanted, self._while_held(fail))
-        again_s = 0.0 if after is None else (after.retry_ms - self._values.clock_ms()) / SECOND_MS
+        retry_in_s = (
+            0.0 if after is None else (after.retry_ms - self._values.clock_ms()) / SECOND_MS
+        )
         _log.error(
             "certificate order failed",
             names=split_off if error.blamed and split_off else names,
             reason=str(error),
-            again_in_s=round(again_s),
+            again_in_s=round(retry_in_s),
         )
 
 
@@ -909,6 +977,7 @@ async def _in_thread(call: Callable[[], T]) -> T:
 
     def outside_loop() -> T:
         if threading.current_thread() is loop_thread:
+            # `in_own_thread` falls back to the event loop, which a slow CA would block.
             raise AuthorityError("this node cannot start a thread", was_reached=False)
         return call()
 
@@ -916,10 +985,10 @@ async def _in_thread(call: Callable[[], T]) -> T:
 
 
 def _open_client(acme: AcmeSettings, key: bytes) -> "AuthorityClient":
-    """Connect to the authority; call it in a thread, as it imports large modules and blocks."""
+    """Connect to the CA; call it in a thread, as it imports large modules and blocks."""
     from meshlb.net.acme_client import Account, AuthorityClient
 
-    binding = None
+    binding = None  # The external account binding (RFC 8555 7.3.4), if the CA requires one.
     if acme.account_id is not None and acme.account_key_file is not None:
         try:
             binding = acme.account_id, read_token(acme.account_key_file)
@@ -938,16 +1007,16 @@ def _open_client(acme: AcmeSettings, key: bytes) -> "AuthorityClient":
 
 
 def _lifetime(chain: bytes) -> tuple[int, int]:
-    """Return when a certificate becomes valid, and when it expires."""
+    """Return a certificate's (notBefore, notAfter), in milliseconds since 1970."""
     from cryptography import x509
 
     try:
-        first = x509.load_pem_x509_certificates(chain)[0]
+        leaf = x509.load_pem_x509_certificates(chain)[0]
     except ValueError as error:
         raise AuthorityError(
             "the authority returned an invalid certificate", ends_order=True
         ) from error
-    times = first.not_valid_before_utc, first.not_valid_after_utc
+    times = leaf.not_valid_before_utc, leaf.not_valid_after_utc
     begins_ms, ends_ms = (round(time.timestamp() * SECOND_MS) for time in times)
     return begins_ms, ends_ms
 

@@ -1,8 +1,8 @@
-"""Watches the floating addresses for operators: what is wrong with them, and why.
+"""Monitors the floating (virtual) IP addresses, and tells operators what is wrong with them.
 
 It reports why this node cannot hold an address, that no node holds one, or that another machine on
-the network answers for it too. It never moves an address. When a conflict ends, it has the address
-announced again, because neighbours would go on sending to the other machine.
+the network answers for it too. It never moves an address. When such a conflict ends, it has the
+address announced again, because neighbours would go on sending to the other machine.
 """
 
 from collections.abc import Callable
@@ -27,12 +27,15 @@ from meshlb.views import FloatingAddressView
 CHECK_EVERY_S: Final = 2.0
 
 ASK_EVERY_S: Final = 60.0
-"""How often to ask neighbours about an address that this node holds; the first time is right after
-the node has taken it. They are also asked once another machine announces the address."""
+"""How often to probe, by ARP or neighbour discovery, whether another machine uses an address that
+this node holds. The first probe is right after the node has taken the address. Another follows
+whenever another machine announces it.
+"""
 
 SURE_AFTER_S: Final = 10.0
 """How long another machine must answer before it is reported: switches that answer for others learn
-late, and a machine that was suspended keeps its addresses for another moment."""
+late, and a machine that was suspended keeps its addresses for another moment.
+"""
 
 SILENCES: Final = 3
 """How many probes in a row must go unanswered before a conflict is reported as resolved."""
@@ -62,7 +65,7 @@ class AddressWatch:
             name: the name of this node.
             interfaces: the network interfaces of this machine; `run` closes them when it ends.
             why_away: returns why this node may not hold addresses now; empty if it may.
-            neighbours: asks the machines on these interfaces; `run` closes it too.
+            neighbours: probes the machines on these interfaces; `run` closes it too.
         """
         self._floating = floating
         self._name = name
@@ -73,35 +76,41 @@ class AddressWatch:
         """The reason that keeps each address off this machine until an operator fixes it."""
         self._unheld_since: dict[str, float] = {}
         self._warned_of: set[str] = set()
+        """The addresses whose lack of a holder has been logged."""
         self._asked_at: dict[str, float] = {}
+        """When each address that this node holds was last probed."""
         self._asking: set[str] = set()
+        """The addresses that a task is probing now."""
         self.others: dict[str, str] = {}
-        """Maps each address of this node that another machine also uses to that machine's MAC."""
+        """For each address of this node that another machine also uses, that machine's MAC."""
 
     def view(self) -> dict[str, FloatingAddressView]:
         """Return the state of each address, for operators."""
         now = datetime.now(UTC)
         held_for_s = self._floating.held_for_s()
-        owners = self._floating.permanent_at()
+        permanent_owners = self._floating.permanent_at()
 
-        def view_of(address: str, held: Holding | None) -> FloatingAddressView:
-            if held is None:
+        def view_of(address: str, holding: Holding | None) -> FloatingAddressView:
+            if holding is None:
                 return FloatingAddressView(
-                    holder=None, why_not=self._why_not(address), permanent_at=owners.get(address)
+                    holder=None,
+                    why_not=self._why_not(address),
+                    permanent_at=permanent_owners.get(address),
                 )
-            is_here = held.name == self._name
+            is_here = holding.name == self._name
             return FloatingAddressView(
-                holder=held.name,
+                holder=holding.name,
                 since=(now - timedelta(seconds=held_for_s[address])).isoformat(timespec="seconds"),
-                why=held.why,
+                why=holding.why,
                 why_not="" if is_here else self._why_not(address),
                 also_at=self.others.get(address) if is_here else None,
             )
 
-        known = self._floating.holdings()
-        return {address: view_of(address, held) for address, held in known.items()}
+        holdings = self._floating.holdings()
+        return {address: view_of(address, holding) for address, holding in holdings.items()}
 
     def _why_not(self, address: str) -> str:
+        """Return why this node does not hold `address`; empty if nothing prevents it."""
         return (
             self._floating.lacks
             or self._obstacles.get(address, "")
@@ -116,62 +125,80 @@ class AddressWatch:
         try:
             async with trio.open_nursery() as nursery:
                 while True:
-                    places = self._find_usable_interfaces()
+                    interface_indexes = self._find_usable_interfaces()
                     self._warn_of_unheld()
-                    self._start_probes(nursery, places)
+                    self._start_probes(nursery, interface_indexes)
                     await trio.sleep(CHECK_EVERY_S)
         finally:
             self._interfaces.close()
             self._neighbours.close()
 
-    def _start_probes(self, nursery: trio.Nursery, places: dict[str, int]) -> None:
-        """Ask the neighbours about each address of this node for which that is due."""
-        held = {a for a, who in self._floating.holders().items() if who == self._name}
-        self.others = {a: other for a, other in self.others.items() if a in held}
-        self._asked_at = {a: at for a, at in self._asked_at.items() if a in held}
+    def _start_probes(self, nursery: trio.Nursery, interface_indexes: dict[str, int]) -> None:
+        """Start a probe for a conflict on each address of this node for which one is due."""
+        held = {host for host, holder in self._floating.holders().items() if holder == self._name}
+        self.others = {host: mac for host, mac in self.others.items() if host in held}
+        self._asked_at = {host: at for host, at in self._asked_at.items() if host in held}
+
         now = trio.current_time()
-        for address in held.intersection(places) - self._asking:
+        for address in held.intersection(interface_indexes) - self._asking:
             ip = self._floating.addresses[address].ip
             is_new = address not in self._asked_at
-            # What was heard before this node took the address came from its previous holder.
-            is_claimed = not is_new and self._neighbours.was_claimed(ip, places[address])
-            if is_new or is_claimed or now >= self._asked_at[address] + ASK_EVERY_S:
+            # Announcements from before this node took the address came from its previous holder.
+            is_announced_by_other = not is_new and self._neighbours.was_claimed(
+                ip, interface_indexes[address]
+            )
+            if is_new or is_announced_by_other or now >= self._asked_at[address] + ASK_EVERY_S:
                 self._asked_at[address] = now
-                ask = partial(self._ask_neighbours, address, places[address], is_claimed=is_claimed)
-                nursery.start_soon(run_once, "floating addresses", ask)
+                probe = partial(
+                    self._ask_neighbours,
+                    address,
+                    interface_indexes[address],
+                    is_claimed=is_announced_by_other,
+                )
+                nursery.start_soon(run_once, "floating addresses", probe)
 
     def _find_usable_interfaces(self) -> dict[str, int]:
-        """Log what keeps addresses off this machine; return the interfaces of the others."""
+        """Return the interface index for each address that is in one of this machine's networks.
+
+        Also log what keeps addresses off this machine, whenever that changes.
+        """
         addresses = self._floating.addresses
         try:
-            there = self._interfaces.addresses()
+            machine_addresses = self._interfaces.addresses()
         except OSError:
             return {}  # `FloatingAddresses.why_not` reports it.
-        places = interfaces_for([*addresses.values()], there)
+        interface_indexes = interfaces_for([*addresses.values()], machine_addresses)
         obstacles = {
-            text: self._floating.lacks or why_no_interface(address, there)
-            for text, address in addresses.items()
-            if self._floating.lacks or text not in places
+            host: self._floating.lacks or why_no_interface(address, machine_addresses)
+            for host, address in addresses.items()
+            if self._floating.lacks or host not in interface_indexes
         }
-        obstacles |= {text: self._floating.why_not(text) for text in self._floating.permanent_at()}
+        obstacles |= {host: self._floating.why_not(host) for host in self._floating.permanent_at()}
+
         for reason in {*obstacles.values()}:
-            new = [a for a, why in obstacles.items() if why == reason != self._obstacles.get(a)]
-            if new:
+            newly_blocked = [
+                ip for ip, why in obstacles.items() if why == reason != self._obstacles.get(ip)
+            ]
+            if newly_blocked:
                 log.warning(
-                    "this node cannot hold floating addresses", addresses=new, reason=reason
+                    "this node cannot hold floating addresses",
+                    addresses=newly_blocked,
+                    reason=reason,
                 )
-        freed = [a for a in self._obstacles if a not in obstacles]
-        if freed:
-            log.info("this node can hold floating addresses again", addresses=freed)
+        unblocked = [ip for ip in self._obstacles if ip not in obstacles]
+        if unblocked:
+            log.info("this node can hold floating addresses again", addresses=unblocked)
         self._obstacles = obstacles
-        return places
+        return interface_indexes
 
     def _warn_of_unheld(self) -> None:
+        """Log each address that has had no holder for `UNHELD_S`, once."""
         now = trio.current_time()
-        nowhere = [a for a, holder in self._floating.holders().items() if holder is None]
-        nowhere = [a for a in nowhere if not self._floating.is_held_unheard(a)]
-        self._unheld_since = {a: self._unheld_since.get(a, now) for a in nowhere}
-        self._warned_of.intersection_update(nowhere)
+        unheld = [host for host, holder in self._floating.holders().items() if holder is None]
+        # Leave out addresses that seem to be held by a member from which this node hears nothing.
+        unheld = [host for host in unheld if not self._floating.is_held_unheard(host)]
+        self._unheld_since = {host: self._unheld_since.get(host, now) for host in unheld}
+        self._warned_of.intersection_update(unheld)
         for address, since in self._unheld_since.items():
             if now >= since + UNHELD_S and address not in self._warned_of:
                 self._warned_of.add(address)
@@ -182,62 +209,68 @@ class AddressWatch:
                     not_here=reason,
                 )
 
-    async def _ask(self, address: str, index: int) -> str | None:
+    async def _ask(self, address: str, interface_index: int) -> str | None:
         """Return the hardware address of another machine that uses `address`, or None."""
-        other = await self._neighbours.other_with(self._floating.addresses[address].ip, index)
+        other = await self._neighbours.other_with(
+            self._floating.addresses[address].ip, interface_index
+        )
         return other.hardware_address if other is not None and other.has_it else None
 
-    async def _ask_neighbours(self, address: str, index: int, *, is_claimed: bool) -> None:
+    async def _ask_neighbours(
+        self, address: str, interface_index: int, *, is_claimed: bool
+    ) -> None:
+        """Check an address for a conflict, and follow the conflict until it ends."""
         self._asking.add(address)
         try:
-            if is_claimed or address in self.others or await self._ask(address, index):
-                await self._follow_conflict(address, index)
+            if is_claimed or address in self.others or await self._ask(address, interface_index):
+                await self._follow_conflict(address, interface_index)
         except OSError:
             return  # The interface is being removed.
         finally:
             self._asking.discard(address)
 
-    async def _follow_conflict(self, address: str, index: int) -> None:
-        """Probe until the other machine is gone, and then win the neighbours back."""
-        sure_at = trio.current_time() + SURE_AFTER_S
-        silences = 0
-        while silences < SILENCES:
-            other = await self._ask(address, index)
+    async def _follow_conflict(self, address: str, interface_index: int) -> None:
+        """Probe until the other machine is gone, and announce the address again."""
+        report_at = trio.current_time() + SURE_AFTER_S
+        unanswered = 0
+        while unanswered < SILENCES:
+            other_mac = await self._ask(address, interface_index)
             if self._floating.holders().get(address) != self._name:
                 return  # The address has moved meanwhile, and its new holder answers.
-            if other is None:
-                silences += 1
+            if other_mac is None:
+                unanswered += 1
                 self._floating.announce(address)
                 continue
-            silences = 0
-            if trio.current_time() >= sure_at:
-                self._report(address, other)
-                sure_at += ASK_EVERY_S  # Two machines that take turns must not flood the log.
+            unanswered = 0
+            if trio.current_time() >= report_at:
+                self._report(address, other_mac)
+                report_at += ASK_EVERY_S  # Two machines that take turns must not flood the log.
             await trio.sleep(CHECK_EVERY_S)
         self._report(address, None)
 
-    def _report(self, address: str, other: str | None) -> None:
-        before = self.others.get(address)
-        if other is not None and other != before:
+    def _report(self, address: str, other_mac: str | None) -> None:
+        """Record and log the machine that also uses `address`; None if there is none now."""
+        previous_mac = self.others.get(address)
+        if other_mac is not None and other_mac != previous_mac:
             log.error(
                 "address conflict: another machine, at this MAC address, answers for a floating"
                 " address of this node",
                 address=address,
-                at=other,
+                at=other_mac,
             )
-        elif other is None and before is not None:
+        elif other_mac is None and previous_mac is not None:
             log.info(
                 "address conflict resolved: no other machine has the floating address",
                 address=address,
             )
-        others = {a: at for a, at in self.others.items() if a != address}
-        self.others = others if other is None else {**others, address: other}
+        remaining = {host: mac for host, mac in self.others.items() if host != address}
+        self.others = remaining if other_mac is None else {**remaining, address: other_mac}
 
 
 def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressWatch:
     """Return the watch over the floating addresses of this node's cluster."""
 
-    def why_away() -> str:
+    def why_ineligible() -> str:
         if reason := why_closed(mesh, serving):
             return reason
         if floating.is_away:
@@ -250,6 +283,6 @@ def watch(floating: FloatingAddresses, mesh: Mesh, serving: Serving) -> AddressW
         floating,
         name=mesh.name,
         interfaces=Interfaces(),
-        why_away=why_away,
+        why_away=why_ineligible,
         neighbours=Neighbours(),
     )

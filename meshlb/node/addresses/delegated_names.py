@@ -26,14 +26,18 @@ if TYPE_CHECKING:
 VERSIONS: Final = (4, 6)
 
 KNOWN_S_MAX: Final = 2.0
-"""How long queries wait after the start until some node is known to serve clients. After that they
-are told that none does, and the resolver asks another server."""
+"""How long queries wait after the start, until some node is known to serve clients. After that they
+are told that none does, and the resolver asks another server.
+"""
 
 KNOWN_POLL_S: Final = 0.02
 
 
 class DelegatedNames:
-    """The delegated names at this node, during one membership; none without a `[dns]` table.
+    """This node's name server for the DNS names that are delegated to the cluster.
+
+    Without a `[dns]` table it does nothing. An instance lasts for one membership of the node in its
+    cluster.
 
     Attributes:
         outcomes: the number of queries by outcome.
@@ -81,9 +85,11 @@ class DelegatedNames:
         self._absent = absent
         self._is_leaving = False
         self._new_zones = Zones
+        """The `Zones` class, which is imported only here."""
         self._texts = texts
         self._known_texts = texts()
         self._made_of: DnsSettings | None = None
+        """The settings from which `_known_zones` was built."""
         self._server = NameServer(
             lambda wire, by_tcp, is_too_much: answer(
                 wire, self._zones(), self.addresses, by_tcp=by_tcp, is_too_much=is_too_much
@@ -92,6 +98,7 @@ class DelegatedNames:
         self.outcomes = self._server.outcomes
         self._scope = trio.CancelScope()
         self._clients = ClientAddresses(mesh, self._here)
+        """Exchanges with the other members at which addresses clients reach each node."""
 
     @property
     def _dns(self) -> DnsSettings:
@@ -100,6 +107,7 @@ class DelegatedNames:
         return dns
 
     def _zones(self) -> "Zones":
+        """Return the zones to answer from, rebuilt if the settings or TXT records have changed."""
         if self._made_of is not self._dns or self._known_texts != self._texts():
             dns = self._dns
             texts = self._texts()
@@ -118,23 +126,34 @@ class DelegatedNames:
             return MemberAddresses(NodeStanding.CLOSED, ())
         is_ready = self._mesh.is_quorate and not self._floating.is_away and not self._lacks()
         standing = NodeStanding.READY if is_ready else NodeStanding.SERVES
-        own = self._settings().client_addresses
+        configured = self._settings().client_addresses
         absent = self._absent()
-        return MemberAddresses(standing, tuple(each for each in own if each not in absent))
+        return MemberAddresses(
+            standing, tuple(address for address in configured if address not in absent)
+        )
 
     def _best(self, version: int) -> Sequence[str]:
-        """Return the best addresses for clients, of IPv4 or IPv6."""
+        """Return the addresses to put into an answer, for IP `version` 4 or 6."""
         cluster = self._settings().cluster
         # In strict mode a minority starts no sessions, but a majority that it cannot see may do so.
-        names_lost = cluster is not None and cluster.mode == "strict" and not self._mesh.is_quorate
+        # So it lists all addresses, also those of nodes that it considers dead.
+        lists_lost_nodes = (
+            cluster is not None and cluster.mode == "strict" and not self._mesh.is_quorate
+        )
         holders = self._floating.holders()
-        held = of_version([a for a, who in holders.items() if who or names_lost], version)
-        if held and not names_lost:
-            return held
-        return [*held, *best(self._clients.places(), version, names_lost=names_lost)]
+        floating = of_version(
+            [address for address, holder in holders.items() if holder or lists_lost_nodes], version
+        )
+        if floating and not lists_lost_nodes:
+            return floating
+        return [*floating, *best(self._clients.places(), version, names_lost=lists_lost_nodes)]
 
     def addresses(self, version: int) -> Sequence[str] | None:
-        """Return the addresses for a client in random order; None if no node serves."""
+        """Return the addresses for an answer, in random order.
+
+        The result is empty if nodes serve only by the other IP version, and None if no node serves
+        at all.
+        """
         found = self._best(version)
         if found:
             return random.sample(found, len(found))
@@ -150,7 +169,7 @@ class DelegatedNames:
             nursery.start_soon(keep_running, "name server", self._clients.run)
             with self._scope:
                 with Contained("name server"), trio.move_on_after(KNOWN_S_MAX):
-                    while not any(map(self._best, VERSIONS)):  # noqa: ASYNC110 - others tell it
+                    while not any(map(self._best, VERSIONS)):  # noqa: ASYNC110 - until peers report
                         await trio.sleep(KNOWN_POLL_S)
                 await keep_running("name server", self._server.run, self._sockets)
 
@@ -161,7 +180,7 @@ class DelegatedNames:
             self._clients.announce()
 
     def rest(self) -> None:
-        """Stop answering, and leave further queries to the next process."""
+        """Stop answering during a hot upgrade, which leaves further queries to the next process."""
         if self._server is not None:
             self._scope.cancel()
 

@@ -1,8 +1,9 @@
-"""Connects floating addresses to the mesh, the voters, the clients and this machine's interfaces.
+"""Builds a node's `FloatingAddresses`, which moves virtual IPs between the nodes.
 
-Before an address moves on purpose, this module drains its clients: it waits for long requests,
-closes connections after their next response, makes new ones wait for the next holder, and cuts the
-rest.
+It connects that object to the mesh, the voters, the clients and this machine's interfaces. Before
+an address moves on purpose, `_NodeClients` drains its clients: it waits for long requests, closes
+connections after their next response, makes new connections wait for the next holder of the
+address, and closes those that remain.
 """
 
 import contextlib
@@ -40,25 +41,27 @@ from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 LAST_REQUESTS_S: Final = 0.5
-"""How long each response closes its connection before an address moves, so that most clients
-disconnect without an error."""
+"""For how long before an address moves each response closes its connection, so that most clients
+disconnect without an error.
+"""
 
 UNDER_WAY_S: Final = 2.5
-"""How long, at most, requests under way may take to finish after that. Meanwhile new connections
-wait for the next holder of the address; a client tries to connect again after one second, and after
-three."""
+"""The longest that requests in flight may take to finish after `LAST_REQUESTS_S`. Meanwhile new
+connections wait for the next holder of the address; a client repeats its attempt to connect after
+one second, and after three.
+"""
 
 DELIVERY_S: Final = 0.5
 """How long to wait for clients to acknowledge the last bytes sent to them, which would be lost with
 the address. The wait is limited because some clients have vanished and will never acknowledge."""
 
 BEFORE_CUT_S: Final = 0.3
-"""The part of `DELIVERY_S` for the connections that are about to be cut."""
+"""The part of `DELIVERY_S` that is spent before the remaining connections are closed."""
 
 DELIVERY_POLL_S: Final = 0.02
 
 NOTICED_S: Final = 5.0
-"""How much sooner a node may notice a partition at its backends than at the voters."""
+"""How much earlier a node may notice a partition through its backends than through the voters."""
 
 
 def floating_addresses(
@@ -72,20 +75,24 @@ def floating_addresses(
     leave_timeout_s: Callable[[], float],
     is_taking_over: Callable[[], bool],
 ) -> FloatingAddresses:
-    """Return this node's part in the floating addresses; a voter has one even without addresses.
+    """Return this node's `FloatingAddresses`. A voter needs one even if there are no addresses.
 
-    `folder` holds the leases that an earlier process of this node granted as a voter.
-    `leave_timeout_s` returns how long an address that moves on purpose may wait for long downloads
-    and uploads. `is_taking_over` returns whether connections may still arrive from the previous
-    process.
+    Args:
+        folder: holds the address leases that an earlier process of this node granted as a voter.
+        leave_timeout_s: returns how long an address that moves on purpose may wait for long
+            downloads and uploads.
+        is_taking_over: returns whether connections may still arrive from the previous process of a
+            hot upgrade.
     """
     is_strict = cluster is not None and cluster.mode == "strict"
 
-    def refuses(cut_off_at: float) -> bool:
+    def refuses_clients(cut_off_at: float) -> bool:
+        """Return whether this node cannot serve, if it has lost the majority at `cut_off_at`."""
         return is_strict or has_lost_pool(serving.plane.pools.values(), cut_off_at - NOTICED_S)
 
     def may_serve() -> bool:
-        # A node that stands aside still gets its leases, through the witness.
+        # After a partial partition, a node may stand aside, that is, leave the majority to others.
+        # It would still get its leases, through the witness.
         return serving.accepting and not mesh.membership.me.stands_aside
 
     addresses = () if cluster is None else cluster.addresses
@@ -101,28 +108,39 @@ def floating_addresses(
         may_serve=may_serve,
         clients=_NodeClients(serving, redis, leave_timeout_s, is_taking_over),
         will=AddressCleanup(mesh, folder),
-        sites=SiteReports(mesh, folder, refuses, time.monotonic()),
+        sites=SiteReports(mesh, folder, refuses_clients, time.monotonic()),
         permanent=PermanentAddresses(mesh, addresses, interfaces, folder),
     )
 
 
 def has_lost_pool(pools: Iterable[Pool], since: float) -> bool:
     """Return whether all pools are down, or one has lost its last backend after `since`."""
-    groups = [[each for each in pool.backends.values() if each.is_sticky] for pool in pools]
-    down = [group for group in groups if not any(each.healthy for each in group)]
-    is_total = len(down) == len(groups)
-    return any(is_total or each.state_since > since for group in down for each in group)
+    # A backend that is not sticky is a sorry server, which does not count.
+    backends_by_pool = [
+        [backend for backend in pool.backends.values() if backend.is_sticky] for pool in pools
+    ]
+    down_pools = [
+        backends
+        for backends in backends_by_pool
+        if not any(backend.healthy for backend in backends)
+    ]
+    are_all_down = len(down_pools) == len(backends_by_pool)
+    return any(
+        are_all_down or backend.state_since > since
+        for backends in down_pools
+        for backend in backends
+    )
 
 
 def client_ports(serving: Serving, redis: RedisService) -> set[int]:
     """Return the ports on which this node accepts clients, those of Redis included."""
-    places = [*serving.plane.addresses.values(), *map(address_of, redis.ports)]
-    return {place.port for place in places}
+    addresses = [*serving.plane.addresses.values(), *map(address_of, redis.ports)]
+    return {address.port for address in addresses}
 
 
 @dataclass(frozen=True, slots=True)
 class _NodeClients:
-    """The `AddressClients` of all processes and protocols of this node."""
+    """The clients of this node in all processes and protocols; implements `AddressClients`."""
 
     serving: Serving
     redis: RedisService
@@ -134,18 +152,21 @@ class _NodeClients:
         return self.serving.handover.is_paused or self.is_taking_over()
 
     async def least_used(self, hosts: Sequence[str]) -> str:
-        cuts = await self.serving.address_drain.count_long_lived()
-        cuts.update(client.host for client in self.redis.clients_at(hosts))
+        """Return the address whose move would disconnect the fewest long-lived clients."""
+        long_lived = await self.serving.address_drain.count_long_lived()
+        long_lived.update(client.host for client in self.redis.clients_at(hosts))
         flows = await count_flows(self.serving.plane)
         # UDP flows only break a tie, because they continue at the next holder.
-        return min(hosts, key=lambda host: (cuts[host], flows[host]))
+        return min(hosts, key=lambda host: (long_lived[host], flows[host]))
 
     async def wait_for_long_requests(self, hosts: Collection[str]) -> None:
-        long_s = max(0.0, self.leave_timeout_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
-        await self.serving.address_drain.wait_for_long_requests(hosts, timeout_s=long_s)
+        # Leave enough of the timeout for the later steps of the drain.
+        wait_s = max(0.0, self.leave_timeout_s() - LAST_REQUESTS_S - UNDER_WAY_S - DELIVERY_S)
+        await self.serving.address_drain.wait_for_long_requests(hosts, timeout_s=wait_s)
 
     @asynccontextmanager
     async def drained(self, hosts: Collection[str]) -> AsyncIterator[None]:
+        """Give the clients at `hosts` time to leave; within the context, new connections wait."""
         serving = self.serving
         serving.address_drain.close_after_response()
         try:
@@ -162,10 +183,12 @@ class _NodeClients:
             serving.address_drain.keep_connections()
 
     async def close_stranded(self, hosts: Collection[str]) -> None:
+        """Close the connections and UDP flows at addresses that another member has taken."""
         await self._cut(hosts, delivery_s=0.0)
         await end_flows(self.serving.plane, hosts)
 
     def newcomers_waiting(self, hosts: Collection[str]) -> AbstractContextManager[None]:
+        """Return a context in which new connections to `hosts` wait for the next holder."""
         return newcomers_waiting([*self.serving.plane.sockets.values(), *self.redis.ports], hosts)
 
     async def _cut(self, hosts: Collection[str], *, delivery_s: float) -> None:
@@ -174,25 +197,27 @@ class _NodeClients:
             await self.serving.address_drain.cut_addresses(hosts, delivery_s=delivery_s)
 
     async def _cut_redis_clients(self, hosts: Collection[str], delivery_s: float) -> None:
+        """Disconnect the Redis clients at `hosts`, after up to `delivery_s` for pending bytes."""
         clients = self.redis.clients_at(hosts)
         with trio.move_on_after(delivery_s):
-            while any(client.owes_bytes for client in clients):  # noqa: ASYNC110 - the kernel tells nobody
+            while any(client.owes_bytes for client in clients):  # noqa: ASYNC110 - no event for ACKs
                 await trio.sleep(DELIVERY_POLL_S)
         for client in clients:
             client.cut_for_move()
 
     async def cut(self, hosts: Collection[str]) -> None:
-        """Cut the clients at `hosts`, and wait until those that got a FIN have acknowledged it."""
+        """Disconnect the clients at `hosts`, and wait until they have acknowledged any FIN."""
         deadline = trio.current_time() + DELIVERY_S
         await self._cut(hosts, delivery_s=BEFORE_CUT_S)
-        places = [ip_address(host) for host in hosts]
+        ips = [ip_address(host) for host in hosts]
         ports = client_ports(self.serving, self.redis)
         with trio.move_on_at(deadline), contextlib.suppress(OSError):
-            while self.redis.clients_at(hosts) or is_ending_at(places, ports):  # noqa: ASYNC110 - the kernel tells nobody
+            while self.redis.clients_at(hosts) or is_ending_at(ips, ports):  # noqa: ASYNC110 - no event for ACKs
                 await trio.sleep(DELIVERY_POLL_S)
 
 
 def _lacks() -> str:
+    """Return a message about the capabilities that this process lacks; empty if it has them."""
     needed = {"CAP_NET_ADMIN": NET_ADMIN, "CAP_NET_RAW": NET_RAW}
     missing = [name for name, number in needed.items() if not has_capability(number)]
     return f"this process lacks {' and '.join(missing)}" if missing else ""

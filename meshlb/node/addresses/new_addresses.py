@@ -1,6 +1,8 @@
-"""Keeps a push from adding a floating address that another machine uses, such as the router's.
+"""Keeps a configuration push from adding a floating address that another machine uses.
 
-A member's machine may have the address, as after keepalived, unless it is a permanent one there.
+An example is a typo that names the router. A member's own machine may have the address, as after a
+migration from keepalived, unless it is permanent there: the machine needs it to stay in its
+network.
 
 All nodes probe, as the node that coordinates the push may be at another site. A node that cannot
 probe, or does not answer in time, raises no objection.
@@ -31,17 +33,19 @@ the newest interfaces, which usually belong to containers."""
 
 
 class AddressUse(NamedTuple):
-    """One node's answer about some addresses."""
+    """One node's answer about the addresses that a push would add."""
 
     in_force: tuple[str, ...] = ()
-    """The addresses that already float at this node."""
+    """Those of the addresses that are already configured as floating at this node."""
     users: tuple[tuple[str, str], ...] = ()
     """(IP address, MAC address) for each address that another machine answers for."""
     member_macs: tuple[str, ...] = ()
     """The MAC addresses of this node. It reports none if an address is `permanent`, so that
     release 0.8.0 refuses the push too."""
     permanent: tuple[str, ...] | None = None
-    """The addresses that this node's machine needs; None from release 0.8.0, which cannot tell."""
+    """The addresses that are permanent on this node's machine; None from release 0.8.0, which
+    cannot tell.
+    """
 
 
 class AddressConflict(NamedTuple):
@@ -49,9 +53,11 @@ class AddressConflict(NamedTuple):
 
     host: str
     mac: str = ""
-    """The machine's MAC address; empty if the address `is_permanent`."""
+    """The IP address."""
     member: NodeName | None = None
-    """The node on that machine. Unless the address `is_permanent`, its release cannot tell."""
+    """The node on that machine, if any. Unless the address `is_permanent`, that node runs a release
+    that cannot tell whether it is.
+    """
     is_permanent: bool = False
 
 
@@ -59,7 +65,7 @@ class NewAddressCheck:
     """Asks all nodes about new floating addresses; `run` answers the queries of other nodes."""
 
     def __init__(self, mesh: Mesh, in_force: Collection[str]) -> None:
-        """`in_force` are the floating addresses of this process."""
+        """Listen for queries; `in_force` are the floating addresses that this process runs with."""
         self._mesh = mesh
         self._in_force = in_force
         self._inquiry = Inquiry(
@@ -78,23 +84,30 @@ class NewAddressCheck:
 
     async def conflicts(self, addresses: Sequence[IpInterface]) -> list[AddressConflict]:
         """Return the new addresses that a machine uses, and may not be able to give up."""
-        new = tuple(str(each.ip) for each in addresses if str(each.ip) not in self._in_force)
+        new = tuple(
+            str(address.ip) for address in addresses if str(address.ip) not in self._in_force
+        )
         if not new:
             return []
         answers = (await self._inquiry.ask(new, timeout_s=ANSWER_S_MAX)).answers
-        in_force = {host for each in answers.values() for host in each.in_force}
-        members = {mac: name for name, each in answers.items() for mac in each.member_macs}
-        found = {}
-        for host, mac in (user for each in answers.values() for user in each.users):
-            member = members.get(mac)
+        in_force = {host for answer in answers.values() for host in answer.in_force}
+        member_by_mac = {
+            mac: name for name, answer in answers.items() for mac in answer.member_macs
+        }
+
+        conflicts = {}
+        for host, mac in (ip_and_mac for answer in answers.values() for ip_and_mac in answer.users):
+            member = member_by_mac.get(mac)
+            # A member that can tell which addresses are permanent lists them, and is handled below.
             if host not in in_force and (member is None or answers[member].permanent is None):
-                found[host] = AddressConflict(host, mac, member)
-        for name, each in answers.items():
-            for host in each.permanent or ():
-                found[host] = AddressConflict(host, member=name, is_permanent=True)
-        return [*found.values()]
+                conflicts[host] = AddressConflict(host, mac, member)
+        for name, answer in answers.items():
+            for host in answer.permanent or ():
+                conflicts[host] = AddressConflict(host, member=name, is_permanent=True)
+        return [*conflicts.values()]
 
     async def _probe(self, hosts: tuple[str, ...]) -> AddressUse:
+        """Answer a query: find out who uses the IP addresses `hosts`, as seen from this node."""
         new = [ip_interface(host) for host in hosts if host not in self._in_force]
         users = await machines_using(new)
         permanent: tuple[str, ...] = ()
@@ -105,6 +118,6 @@ class NewAddressCheck:
         macs: list[str] = []
         if not permanent:
             with suppress(OSError):
-                macs += [each.hex(":") for each in own_hardware_addresses()[:INTERFACES_MAX]]
+                macs += [mac.hex(":") for mac in own_hardware_addresses()[:INTERFACES_MAX]]
         in_force = tuple(host for host in hosts if host in self._in_force)
         return AddressUse(in_force, tuple(users.items()), tuple(macs), permanent)

@@ -1,6 +1,8 @@
 """Collects the expiry dates of certificates that come from Kubernetes, ACME and backends.
 
-Each date is read from the component that uses the certificate, so none outlives its use.
+The configuration file does not name these certificates, but `CertificateDates` warns of their
+expiry too. Each date is read from the component that uses the certificate, so no warning outlives
+that use.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -18,50 +20,63 @@ from meshlb.views import utc_time
 
 
 class AcquiredDates:
-    """Collects these dates for one node."""
+    """Collects one node's expiry dates that do not come from its configuration file."""
 
     def __init__(
-        self, plane: DataPlane, acme: NodeCertificates, of_sites: Callable[[], Iterable[Fact]]
+        self, plane: DataPlane, acme: NodeCertificates, site_dates: Callable[[], Iterable[Fact]]
     ) -> None:
+        """Store the sources; `site_dates` returns the dates for the hosts from Kubernetes."""
         self._plane = plane
         self._acme = acme
-        self._of_sites = of_sites
+        self._of_sites = site_dates
         self._of_secrets: dict[ExpiringFile, list[Fact]] = {}
+        """The dates in the TLS files of pools from Kubernetes, cached so that each is read once."""
 
     def facts(self) -> list[Fact]:
         """Return the expiry dates of the certificates, CAs and revocation lists now in use."""
         plane = self._plane
-        known = self._of_secrets
-        found = [*self._of_sites(), *self._of_acme()]
-        self._of_secrets = {}
+        cached = self._of_secrets
+        dates = [*self._of_sites(), *self._of_acme()]
+        self._of_secrets = {}  # Rebuilt each time, so that files no longer in use drop out.
         for pool in plane.pools.values():
             if (tls := pool.settings.tls) is not None:
-                found += _of_backends(pool)
-                for file in files_in(tls) if pool.name in plane.settings.sites.pools else ():
-                    self._of_secrets[file] = known[file] if file in known else file.read()
-        return found + [fact for facts in self._of_secrets.values() for fact in facts]
+                dates += _of_backends(pool)
+                if pool.name in plane.settings.sites.pools:  # The pool comes from Kubernetes.
+                    for file in files_in(tls):
+                        self._of_secrets[file] = cached[file] if file in cached else file.read()
+        return dates + [fact for facts in self._of_secrets.values() for fact in facts]
 
     def _of_acme(self) -> Iterator[Expiry]:
-        for names, issued in self._acme.known():
-            if issued.chain:
-                period = issued.begins_ms / SECOND_MS, issued.ends_ms / SECOND_MS
+        for names, certificate in self._acme.known():
+            if certificate.chain:
+                period = certificate.begins_ms / SECOND_MS, certificate.ends_ms / SECOND_MS
                 remedy = "its renewal is overdue; `meshlb status` shows the last order"
                 yield _expiry("ACME", f"certificate for {names[0]}", *period, remedy)
 
 
 def _of_backends(pool: Pool) -> Iterator[Expiry]:
-    """Yield the chains that were about to expire at the last successful handshake."""
+    """Yield the backends' chains that were about to expire at the last successful handshake."""
     tls = pool.probe_tls(pool.settings.health.scheme) or pool.tls
-    ageing = {} if tls is None else tls.ageing
-    for each in probe_targets(pool.backends.values()) if ageing else ():
-        if period := ageing.get(each.address):
-            what = (
-                f"certificate chain of backend {each.configured_backend.name} of pool {pool.name}"
+    # The validity periods of such chains, by the address of the backend.
+    expiring = {} if tls is None else tls.ageing
+    for target in probe_targets(pool.backends.values()) if expiring else ():
+        if period := expiring.get(target.address):
+            description = (
+                f"certificate chain of backend {target.configured_backend.name} of pool {pool.name}"
             )
-            yield _expiry(str(each.address), what, *period, "renew it at the backend")
+            yield _expiry(str(target.address), description, *period, "renew it at the backend")
 
 
-def _expiry(source: str, what: str, begins_s: float, ends_s: float, remedy: str) -> Expiry:
-    begins = utc_time(begins_s)
-    ends = utc_time(ends_s)
-    return Expiry(Path(source), what, ends, notice(ends - begins, is_renewed=True), remedy)
+def _expiry(
+    source: str, description: str, not_before_s: float, not_after_s: float, remedy: str
+) -> Expiry:
+    """Return the `Expiry` of a regularly renewed certificate; times are seconds since 1970."""
+    not_before = utc_time(not_before_s)
+    not_after = utc_time(not_after_s)
+    return Expiry(
+        Path(source),
+        description,
+        not_after,
+        notice(not_after - not_before, is_renewed=True),
+        remedy,
+    )

@@ -1,7 +1,8 @@
-"""Picks up certificates, CAs and revocation lists whose files are replaced.
+"""Applies certificates, CAs and revocation lists whose files are replaced, without a reload.
 
-It polls, which works through any chain of links and on any file system, and does so in a thread, as
-a file server may hang. New contents are checked by `config.certificates.replacements`.
+The files are polled, which works through any chain of symbolic links and on any file system. That
+is done in a thread, as a file server may hang. New contents are checked by
+`config.certificates.replacements`.
 """
 
 import math
@@ -35,36 +36,47 @@ _in_thread = partial(in_own_thread, abandon_on_cancel=True)
 
 
 class _FileVersion(NamedTuple):
-    """The parts of a file's `stat` that show a change, or the `fault` if it is unusable."""
+    """The parts of a file's `stat` that show a change."""
 
     inode: tuple[int, ...] = ()
+    """The (device, inode number), which changes when another file is renamed to this path."""
     written: tuple[int, ...] = ()
+    """The (size, mtime in nanoseconds), which changes when the file is written."""
     changed_ns: int = 0
     fault: str = ""
+    """Why the file is unusable; empty if `stat` has found a regular file."""
 
 
 class CertificateWatch:
-    """Watches the files of the settings in force, if these have `node.watch_certificates`."""
+    """Watches the TLS files of the settings in force, if `node.watch_certificates` is set."""
 
     def __init__(self, reloader: Reloader) -> None:
         self._reloader = reloader
         self._reloaded = trio.Event()
         self._settings: Settings | None = None
+        """The settings from which `_in_use` was made."""
         self._in_use: dict[Path, bytes | None] = {}
+        """The content that the node uses for each watched file; None if that is unknown."""
         self._versions: dict[Path, _FileVersion] = {}
+        """The version of each file at the last poll."""
         self._renamed: set[Path] = set()
+        """The files whose last change was a rename, so that they cannot be half written."""
         self._former_roots: set[str] = set()
+        """The names of the root CAs that replacements may have removed."""
         self._unread: set[Path] = set()
+        """The files that are to be read as soon as they have stopped changing."""
         self._refused: dict[Path, str] = {}
+        """Why the new content of a file was refused."""
         self._reported: dict[Path, str] = {}
+        """The refusals that have been logged, and that `warnings` shows."""
         self._retry_at = math.inf
 
     @property
     def warnings(self) -> list[TrustWarning]:
-        """The files that have changed, but are not used."""
-        what = "changed file {} was refused, and its previous content stays in use"
+        """A warning for each file that has changed, but whose new content was refused."""
+        template = "changed file {} was refused, and its previous content stays in use"
         return [
-            TrustWarning(path, what.format(path.name), reason, is_error=False)
+            TrustWarning(path, template.format(path.name), reason, is_error=False)
             for path, reason in sorted(self._reported.items())
         ]
 
@@ -75,13 +87,18 @@ class CertificateWatch:
         self._reloaded.set()
 
     async def run(self) -> None:
-        """Watch until cancelled; without any file, only a reload wakes the task."""
+        """Poll until cancelled. While there is no file to watch, only a reload wakes the task."""
         while True:
             if self._reloaded.is_set():
-                # Each file now counts as changing, but a rename can still be told from a write.
-                self._versions = {p: v._replace(changed_ns=-1) for p, v in self._versions.items()}
+                # Make each file count as changed. The other fields stay, so that a rename can still
+                # be told from a write.
+                self._versions = {
+                    path: version._replace(changed_ns=-1)
+                    for path, version in self._versions.items()
+                }
             self._reloaded = trio.Event()
             has_files = self._reloader.settings.node.watch_certificates and await self._check()
+            # Poll at multiples of the interval, but not before half an interval has passed.
             check_at = next_tick(trio.current_time() + CHECK_EVERY_S / 2, CHECK_EVERY_S)
             with trio.move_on_at(check_at if has_files else math.inf):
                 await self._reloaded.wait()
@@ -92,32 +109,37 @@ class CertificateWatch:
             self._in_use = await _in_thread(_watched, settings)
             self._settings = settings
             self._unread.intersection_update(self._in_use)
+
         changing = self._note(await _in_thread(_versions_of, self._in_use))
         self._unread |= changing
-        is_due = self._unread - changing or trio.current_time() >= self._retry_at
-        if is_due and not self._reloaded.is_set():
+        has_files_to_try = self._unread - changing or trio.current_time() >= self._retry_at
+        if has_files_to_try and not self._reloaded.is_set():
             await self._try(settings, self._unread.union(self._refused) - changing)
         return bool(self._in_use)
 
     def _note(self, versions: dict[Path, _FileVersion]) -> set[Path]:
-        """Return the files that have changed since the last check, and note in which way."""
-        changing = {path for path, now in versions.items() if now != self._versions.get(path)}
+        """Store a poll's result, note which files were renamed, and return those that changed."""
+        changing = {
+            path for path, current in versions.items() if current != self._versions.get(path)
+        }
         for path in changing:
-            before = self._versions.get(path, _FileVersion())
-            now = versions[path]
-            if before.inode and before.inode != now.inode:
+            previous = self._versions.get(path, _FileVersion())
+            current = versions[path]
+            if previous.inode and previous.inode != current.inode:
                 self._renamed.add(path)
-            elif before.written != now.written:
+            elif previous.written != current.written:
                 self._renamed.discard(path)
         self._versions = versions
         return changing
 
     async def _try(self, settings: Settings, files: set[Path]) -> None:
+        """Read `files`, apply the new contents that are acceptable, and report the others."""
         versions = {path: self._versions[path] for path in files}
         accepted, refused = await _in_thread(self._judge, settings, versions)
         if accepted:
             try:
                 if not await self._reloader.use_files(settings, accepted):
+                    # A reload came first, or the node is leaving. The files stay unread.
                     return
                 log.info("replaced certificate files applied", files=sorted(map(str, accepted)))
             except ConfigError as error:
@@ -133,7 +155,7 @@ class CertificateWatch:
         from meshlb.config.certificates.loading import LISTS_BYTES_MAX
 
         contents: dict[Path, bytes] = {}
-        unreadable = {path: each.fault for path, each in versions.items() if each.fault}
+        unreadable = {path: version.fault for path, version in versions.items() if version.fault}
         for path in versions.keys() - unreadable.keys():
             try:
                 with open(path, "rb") as file:  # A `KeptPath` would open its old content.
@@ -141,6 +163,7 @@ class CertificateWatch:
             except OSError as error:
                 unreadable[path] = error.strerror or str(error)
                 continue
+            # Skip a file that has changed while it was read; the next poll notices it.
             if content != self._in_use[path] and _version_of(path) == versions[path]:
                 contents[path] = content
         if not contents:
@@ -155,7 +178,11 @@ class CertificateWatch:
         return replacements.accepted, replacements.refused | unreadable
 
     def _report(self, tried: set[Path], refused: Mapping[Path, str]) -> None:
-        """Report files refused twice; the first time, a key may only await its certificate."""
+        """Record the result for the `tried` files, and log those that were refused twice.
+
+        After a first refusal the file is just read again: a new key may only be waiting for its
+        certificate.
+        """
         for path in tried - refused.keys():
             self._refused.pop(path, None)
             self._reported.pop(path, None)
@@ -190,11 +217,11 @@ def _versions_of(files: Iterable[Path]) -> dict[Path, _FileVersion]:
 
 def _version_of(path: Path) -> _FileVersion:
     try:
-        found = path.stat()
+        status = path.stat()
     except OSError as error:
         return _FileVersion(fault=error.strerror or str(error))
-    if not stat.S_ISREG(found.st_mode):
+    if not stat.S_ISREG(status.st_mode):
         return _FileVersion(fault="not a regular file")
-    inode = (found.st_dev, found.st_ino)
-    written = (found.st_size, found.st_mtime_ns)
-    return _FileVersion(inode, written, found.st_ctime_ns)
+    inode = (status.st_dev, status.st_ino)
+    size_and_mtime = (status.st_size, status.st_mtime_ns)
+    return _FileVersion(inode, size_and_mtime, status.st_ctime_ns)

@@ -1,7 +1,8 @@
 """Detects configuration drift: TOML tables that differ between members.
 
 Suppose a pool was edited at one node of three. Members exchange a digest of each table (see
-`meshlb.config.table_digests`), and after `SETTLE_S` report the node that differs from most.
+`meshlb.config.table_digests`). Once no node has changed that table for `SETTLE_S`, `meshlb status`
+names the node that differs from most.
 
 Spec: protocol/spec/broadcast.md, B48.
 """
@@ -21,19 +22,20 @@ SETTLE_S: Final = 20.0
 """How long a difference must stay unchanged to be reported: a tool may be updating node by node."""
 
 TABLES_MAX: Final = 10_000
-"""The most tables of a configuration that is compared."""
+"""The most tables in a configuration; one with more is not compared."""
 
 ROW_LENGTH_MAX: Final = 128
-"""The length of a table's name and its digest together."""
+"""The greatest length of a table's name and its digest together."""
 
 REDIS_PASSWORD: Final = "the Redis password"
 """The name under which a fingerprint of that password is compared like a table."""
 
 Digests = Mapping[str, bytes]
+"""The digest of each table, by the table's name, such as `pool.app`."""
 
 
 class TablesPage(NamedTuple):
-    """A part of the names and digests of a node's tables."""
+    """One message of a node's report; its rows are the names and digests of some tables."""
 
     is_first: bool
     is_last: bool
@@ -48,58 +50,78 @@ class _MemberTables(NamedTuple):
 
     complete: Digests
     arriving: dict[str, bytes] | None = None
+    """The rows of the next report so far; None unless one is partly received."""
 
 
 class TableComparison:
-    """The digests of all members, during one membership."""
+    """Exchanges the digests of tables with the other members, and finds who differs."""
 
     def __init__(self, mesh: Mesh, own: Digests) -> None:
         """Send `own` to each member that connects."""
         self._mesh = mesh
         self._own = _bounded(own)
         self._settles_at: dict[str, float] = {}
+        """For each recently changed table, the time from which a difference is reported."""
         self._reported: set[str] = set()
+        """The tables that `lasting` found to differ last time."""
         self._reports = Reports[_MemberTables](
             mesh, TABLES, self._receive, Until.GONE, greet=self._send
         )
 
-    def use(self, own: Digests) -> None:
+    def use(self, own_digests: Digests) -> None:
         """Replace this node's digests, and tell the members if they have changed."""
-        if (own := _bounded(own)) != self._own:
-            self._note_changes(self._own, own)
-            self._own = own
+        if (own_digests := _bounded(own_digests)) != self._own:
+            self._note_changes(self._own, own_digests)
+            self._own = own_digests
             self._send()
 
-    def between(self, one: NodeName, other: NodeName) -> list[str]:
+    def between(self, member: NodeName, other_member: NodeName) -> list[str]:
         """Return the tables in which two members differ now, as far as that is known."""
-        ours = self._of(one)
-        theirs = self._of(other)
+        ours = self._of(member)
+        theirs = self._of(other_member)
         return sorted(_unequal(ours, theirs)) if ours and theirs else []
 
     def lasting(self, members: Iterable[NodeName]) -> dict[NodeName, tuple[NodeName, list[str]]]:
         """Map each member that differs from most to (a typical member, the differing tables).
 
+        Tables that have changed within `SETTLE_S` are left out, unless they are reported already.
         Among equally large groups the first name decides, so that all nodes name the same members.
         """
-        known = {name: digests for name in sorted(members) if (digests := self._of(name))}
-        first = next(iter(known.values()), {})
+        digests_by_member = {
+            name: digests for name in sorted(members) if (digests := self._of(name))
+        }
+        first_digests = next(iter(digests_by_member.values()), {})
         now = trio.current_time()
-        self._settles_at = {table: at for table, at in self._settles_at.items() if at > now}
-        unequal = set[str]().union(*(_unequal(first, each) for each in known.values()))
-        self._reported = unequal - (self._settles_at.keys() - self._reported)
+        self._settles_at = {
+            table: settles_at for table, settles_at in self._settles_at.items() if settles_at > now
+        }
+        differing = set[str]().union(
+            *(
+                _unequal(first_digests, other_digests)
+                for other_digests in digests_by_member.values()
+            )
+        )
+        newly_changed = self._settles_at.keys() - self._reported
+        self._reported = differing - newly_changed
         if not self._reported:
             return {}
+
+        # Group the members that have the same digests for these tables.
         groups: dict[tuple[bytes | None, ...], list[NodeName]] = {}
-        for name, digests in known.items():
+        for name, digests in digests_by_member.items():
             groups.setdefault(tuple(map(digests.get, self._reported)), []).append(name)
-        usual = max(groups.values(), key=len)
+        largest_group = max(groups.values(), key=len)
         return {
-            name: (usual[0], sorted(_unequal(known[usual[0]], digests) & self._reported))
-            for name, digests in known.items()
-            if name not in usual
+            name: (
+                largest_group[0],
+                sorted(_unequal(digests_by_member[largest_group[0]], digests) & self._reported),
+            )
+            for name, digests in digests_by_member.items()
+            if name not in largest_group
         }
 
     def _of(self, member: NodeName) -> Digests:
+        """Return a member's digests; empty if they are unknown."""
         if member == self._mesh.name:
             return self._own
         report = self._reports.latest().get(member)
@@ -115,27 +137,36 @@ class TableComparison:
             self._mesh.best_effort.post(TABLES, page, to=to)
 
     def _receive(self, sender: NodeName, page: TablesPage) -> None:
+        """Add a page to the sender's next report, which replaces its last one when complete."""
         complete, arriving = self._reports.latest().get(sender) or _MemberTables({})
+        # Forget the partial report for now, so that an invalid page discards it.
         self._reports.keep(sender, _MemberTables(complete))
-        if (arriving := {} if page.is_first else arriving) is None:
-            return
+        if page.is_first:
+            arriving = {}
+        if arriving is None:
+            return  # The first page of this report is missing.
         arriving.update(page.rows)
-        is_long = any(len(name) + len(digest) > ROW_LENGTH_MAX for name, digest in page.rows)
-        if is_long or len(arriving) > TABLES_MAX:
+        has_oversized_row = any(
+            len(name) + len(digest) > ROW_LENGTH_MAX for name, digest in page.rows
+        )
+        if has_oversized_row or len(arriving) > TABLES_MAX:
             raise ValueError("the digests of a configuration are too long or too many")
         if not page.is_last:
             self._reports.keep(sender, _MemberTables(complete, arriving))
             return
+
         self._note_changes(complete or self._own, arriving)
-        # Members that are alike share one copy.
-        copies = self._own, *(each.complete for each in self._reports.latest().values())
-        shared = next((each for each in copies if each == arriving), arriving)
+        # To save memory, members with equal digests share one dictionary.
+        existing = self._own, *(report.complete for report in self._reports.latest().values())
+        shared = next((digests for digests in existing if digests == arriving), arriving)
         self._reports.keep(sender, _MemberTables(shared))
 
 
 def _bounded(digests: Digests) -> Digests:
+    """Return `digests`, or none of them if there are too many to compare."""
     return digests if len(digests) <= TABLES_MAX else {}
 
 
 def _unequal(one: Digests, other: Digests) -> set[str]:
+    """Return the tables whose digests differ, or that only one side has."""
     return set() if one is other else {name for name, _ in one.items() ^ other.items()}

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConfigParts:
-    """The parts of one membership. Do not cache `reloader.settings`, which a reload replaces."""
+    """The components that change a node's configuration, during one membership in its cluster.
+
+    Do not cache `reloader.settings`, which a reload replaces.
+    """
 
     file: ConfigFile
     reloader: Reloader

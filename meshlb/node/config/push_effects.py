@@ -18,25 +18,30 @@ from meshlb.node.upgrade.obstacles import obstacles
 from meshlb.wire.topics import Topic
 
 MORE: Final = "… and more"
+"""The last line of a list of changes that was too long to send in full."""
 
 
 class PushEffects(NamedTuple):
-    """The effects of the proposal `ident`; see `NodeChangesView`."""
+    """What a proposed push would change at one node, as that node reports it."""
 
     ident: bytes = b""
+    """The id of the push; empty if the node has reported nothing."""
     needs: str = "unknown"
+    """What it takes to apply the push: `nothing`, `reload`, `upgrade` or `restart`."""
     changes: tuple[str, ...] = ()
+    """A line for each change, which begins with the option's name or with `file NAME: `."""
     obstacles: tuple[str, ...] = ()
     """Why an upgrade would fail, although the node can save the file."""
 
-    def lines(self, *starts: str) -> list[str]:
-        """Return the changes that begin in one of these ways."""
-        return [line for line in self.changes if line.startswith(starts)]
+    def lines(self, *prefixes: str) -> list[str]:
+        """Return the lines of `changes` that begin with one of `prefixes`."""
+        return [line for line in self.changes if line.startswith(prefixes)]
 
     def may_write(self, name: str) -> bool:
-        """Return False if the node is known to leave this file of its folder as it is."""
-        lines, starts = (*self.obstacles, *self.changes), (f"file {name}: ", MORE)
-        return not self.ident or any(line.startswith(starts) for line in lines)
+        """Return False if the node is known to leave the file `name` in its folder unchanged."""
+        lines = (*self.obstacles, *self.changes)
+        prefixes = (f"file {name}: ", MORE)  # A truncated list may have left the file out.
+        return not self.ident or any(line.startswith(prefixes) for line in lines)
 
 
 EFFECTS: Final = Topic("configuration-effects", PushEffects)
@@ -44,30 +49,52 @@ EFFECTS: Final = Topic("configuration-effects", PushEffects)
 
 def effects_of(
     pushed: PushedFile,
-    own: ConfigFile,
+    config_file: ConfigFile,
     reloader: Reloader,
     new: Settings,
-    files: Mapping[Path, FileChange],
+    file_changes: Mapping[Path, FileChange],
 ) -> PushEffects:
-    """Compare a push, which also writes `files`, with the settings in force. Reads the disk."""
-    old = reloader.settings
-    found = reloader.changes_to(new)
-    changes = [*map(str, found), *_of_files(files, own.path.absolute().parent)]
-    if not own.has(pushed.content):
-        changes.append(f"file {own.path.name}: replaced")
+    """Compare a push with the configuration in force. This reads the disk.
+
+    Args:
+        config_file: this node's configuration file.
+        new: the settings that the push results in.
+        file_changes: the changes on disk for the files that come with the push.
+    """
+    old_settings = reloader.settings
+    differences = reloader.changes_to(new)
+    changes = [*map(str, differences), *_of_files(file_changes, config_file.path.absolute().parent)]
+    if not config_file.has(pushed.content):
+        changes.append(f"file {config_file.path.name}: replaced")
+
     needs = "reload" if changes else "nothing"
-    faults = []
-    if late := [each for each in found if each.needs_restart]:
-        needs = "restart" if any(each.restart_steps for each in late) else "upgrade"
+    upgrade_obstacles = []
+    if not_reloadable := [difference for difference in differences if difference.needs_restart]:
+        needs = (
+            "restart"
+            if any(difference.restart_steps for difference in not_reloadable)
+            else "upgrade"
+        )
         # The node's vote already names the changes that it cannot even save.
-        faults = [*obstacles(old, new, (each for each in late if not each.needs_another_node))]
-    lines = shortened([*faults, *changes], MORE)
-    return PushEffects(pushed.ident, needs, lines[len(faults) :], lines[: len(faults)])
+        upgrade_obstacles = [
+            *obstacles(
+                old_settings,
+                new,
+                (difference for difference in not_reloadable if not difference.needs_another_node),
+            )
+        ]
+
+    # Obstacles and changes share one message, so they are shortened together.
+    lines = shortened([*upgrade_obstacles, *changes], MORE)
+    return PushEffects(
+        pushed.ident, needs, lines[len(upgrade_obstacles) :], lines[: len(upgrade_obstacles)]
+    )
 
 
 def _of_files(files: Mapping[Path, FileChange], folder: Path) -> Iterator[str]:
+    """Yield a line for each file that the push adds, replaces or removes."""
     for path, change in files.items():
-        if COPY not in path.name:
+        if COPY not in path.name:  # Backup copies are not listed.
             name = path.relative_to(folder) if path.is_relative_to(folder) else path
-            written = "replaced" if os.path.exists(path) else "added"
-            yield f"file {name}: {'removed' if isinstance(change, SetAside) else written}"
+            action = "replaced" if os.path.exists(path) else "added"
+            yield f"file {name}: {'removed' if isinstance(change, SetAside) else action}"

@@ -1,9 +1,9 @@
-"""The files that come with a pushed configuration, and which of them a node writes.
+"""Decides which attachments of a push, such as certificates, a node writes to its disk.
 
 Files that the push does not change stay as they are on this node, whoever wrote them. A file that
-was edited by hand since the previous push is overwritten only with `--force`. A credential that a
-rotation has replaced never comes back, not even with `--force`. The files are moved into place by
-`meshlb.node.config.common_file`.
+was edited by hand since the previous push is overwritten only with `--force`. A credential that
+`meshlb keys rotate` has replaced never comes back, not even with `--force`. The files are moved
+into place by `meshlb.node.config.common_file`.
 """
 
 import glob
@@ -31,31 +31,34 @@ class _DifferingFile(NamedTuple):
     """A file whose content on this node differs from the pushed one."""
 
     name: str
+    """The name by which the configuration refers to the file."""
     path: Path
     content: bytes
+    """The content in the push."""
     since_ms: int
+    """Since when the pushes have had that content, in milliseconds since 1970."""
     here: bytes | None
     """The content on this node; None if the file does not exist."""
 
 
-def with_present_credentials(config: Path, beside: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the files of a push, with each rotated credential replaced by the current one.
+def with_present_credentials(config_path: Path, beside: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the attachments, with the current credential in place of each rotated-out one.
 
-    If the current one has been edited on this node, the file is left out.
+    If the current credential has been edited on this node, the file is left out.
     """
     files = dict(beside)
     for name, content in beside.items():
-        path = place_of(name, config.absolute().parent)
+        path = place_of(name, config_path.absolute().parent)
         if path is not None and was_replaced(path, content):
             del files[name]
             with suppress(ValueError):
-                if _is_from_rotation(path, here := read_content(path)):
-                    files[name] = here
+                if _is_from_rotation(path, local_content := read_content(path)):
+                    files[name] = local_content
     return files
 
 
 def brought(
-    config: Path,
+    config_path: Path,
     file: PushedFile,
     number: int,
     *,
@@ -65,72 +68,86 @@ def brought(
     """Return the files to write for the push `file`, plus backups of content that would be lost.
 
     Args:
-        config: the configuration file of this node.
+        config_path: the configuration file of this node.
         file: the pushed configuration.
-        number: the number of this push, for the names of copies.
-        former: the files that came with the previous push.
+        number: the number of this push, for the names of backups.
+        former: the attachments of the previous push.
         is_forced: whether to replace files that were changed by hand since then.
 
     Raises:
         ConfigError: lists each file that was changed by hand, or that cannot be placed here.
     """
-    new: dict[Path, NewFile] = {}
+    to_write: dict[Path, NewFile] = {}
     faults = []
-    for each in _differing(config, file):
-        known = former.get(each.name)
-        before = None if known is None else known.content
-        if each.content != before != each.here and _is_from_rotation(each.path, each.here):
-            before = None  # A rotation wrote the file, so it is not a manual edit.
-        if not is_forced and each.content != before and (copy := _replaced_copy(each)):
+    for item in _differing(config_path, file):
+        # Three contents are compared: the pushed one, the local one, and that of the previous push.
+        previous = former.get(item.name)
+        previous_content = None if previous is None else previous.content
+        if item.content != previous_content != item.here and _is_from_rotation(
+            item.path, item.here
+        ):
+            previous_content = None  # A rotation wrote the file, so it is not a manual edit.
+        if not is_forced and item.content != previous_content and (backup := _replaced_copy(item)):
             faults.append(
-                f"{each.name} is outdated: a push has replaced this content, see {copy}. Update"
+                f"{item.name} is outdated: a push has replaced this content, see {backup}. Update"
                 " your copy, or use --force to go back to it"
             )
-        elif each.here is None or is_forced or each.here == before:
-            new |= _written(each, number, is_known=each.here == before)
-        elif before is None:
+        elif item.here is None or is_forced or item.here == previous_content:
+            to_write |= _written(item, number, is_known=item.here == previous_content)
+        elif previous_content is None:
+            # No push wrote the local file. It is backed up and replaced, unless it is a certificate
+            # for names that the pushed one lacks.
             from meshlb.config.certificates.loading import names_in  # Large, and rarely needed.
 
-            lost = names_in(each.here) - names_in(each.content)
+            lost = names_in(item.here) - names_in(item.content)
             if lost:
                 faults.append(
-                    f"{each.path} is a certificate for {', '.join(sorted(lost))}, but the pushed"
+                    f"{item.path} is a certificate for {', '.join(sorted(lost))}, but the pushed"
                     " one is not. If each node has its own certificate, name it in the"
                     f" `own_file`; otherwise {FORCE}"
                 )
-            new |= _written(each, number, is_known=False)
-        elif each.content != before:
-            faults.append(f"{each.path} was edited on that node after push {number - 1}; {FORCE}")
+            to_write |= _written(item, number, is_known=False)
+        elif item.content != previous_content:
+            faults.append(f"{item.path} was edited on that node after push {number - 1}; {FORCE}")
+        # Otherwise the push does not change this file, and the local edit stays.
     if faults:
         raise ConfigError(faults)
-    return new
+    return to_write
 
 
 def _is_from_rotation(path: Path, content: bytes | None) -> bool:
     """Return whether the last rotation of `path` has written `content`."""
-    return any(digest_of(content or b"") == each.new for each in read_history(path)[-1:])
+    return any(
+        digest_of(content or b"") == replacement.new for replacement in read_history(path)[-1:]
+    )
 
 
-def _replaced_copy(each: _DifferingFile) -> Path | None:
+def _replaced_copy(differing: _DifferingFile) -> Path | None:
     """Return a backup that has the pushed content, which proves that content outdated."""
-    for copy in each.path.parent.glob(f"{glob.escape(each.path.name)}{COPY}*"):
+    for backup in differing.path.parent.glob(f"{glob.escape(differing.path.name)}{COPY}*"):
         with suppress(ValueError):
-            if read_content(copy) == each.content:
-                return copy
+            if read_content(backup) == differing.content:
+                return backup
     return None
 
 
-def missed(config: Path, file: PushedFile, number: int) -> dict[Path, NewFile]:
+def missed(config_path: Path, file: PushedFile, number: int) -> dict[Path, NewFile]:
     """Return the files to write on a node that missed the push; later manual changes are kept."""
-    new: dict[Path, NewFile] = {}
-    for each in _differing(config, file):
-        if each.here is None or each.path.stat().st_mtime <= each.since_ms / 1_000:
-            new |= _written(each, number, is_known=each.here is None)
-    return new
+    to_write: dict[Path, NewFile] = {}
+    for differing in _differing(config_path, file):
+        # A file that was modified after the push that brought this content is kept.
+        if differing.here is None or differing.path.stat().st_mtime <= differing.since_ms / 1_000:
+            to_write |= _written(differing, number, is_known=differing.here is None)
+    return to_write
 
 
-def _differing(config: Path, file: PushedFile) -> Iterator[_DifferingFile]:
-    folder = config.absolute().parent
+def _differing(config_path: Path, file: PushedFile) -> Iterator[_DifferingFile]:
+    """Yield the attachments whose content differs from that on this node's disk.
+
+    Raises:
+        ConfigError: a file is outside the configuration's folder, or cannot be read.
+    """
+    folder = config_path.absolute().parent
     included = set(includes.among(file.beside, includes.shared_patterns(file.content)))
     for name, (content, since_ms) in file.beside.items():
         path = place_of(name, folder)
@@ -139,21 +156,22 @@ def _differing(config: Path, file: PushedFile) -> Iterator[_DifferingFile]:
                 [f"{name} is not in {folder}: a push writes files only to that folder or below it"]
             )
         try:
-            here = read_content(path) if path.exists() else None
+            local_content = read_content(path) if path.exists() else None
         except ValueError as error:
             raise ConfigError([str(error)]) from None
         except OSError as error:  # The node may not enter a folder on the way.
             raise ConfigError([f"{path}: {error.strerror}"]) from None
-        if here is not None and was_replaced(path, content):
-            continue
-        if here != content and name not in included:  # See `pushed_includes` for these.
-            yield _DifferingFile(name, path, content, since_ms, here)
+        if local_content is not None and was_replaced(path, content):
+            continue  # The push has a credential that a rotation has replaced.
+        # `pushed_includes` handles the included files.
+        if local_content != content and name not in included:
+            yield _DifferingFile(name, path, content, since_ms, local_content)
 
 
-def _written(each: _DifferingFile, number: int, *, is_known: bool) -> dict[Path, NewFile]:
-    """Return the pushed file, and a copy of the present content unless a push had brought that."""
-    if each.here is None:
-        return {each.path: NewFile(each.content, MODE)}
-    mode = each.path.stat().st_mode & 0o777
-    copy = {} if is_known else {copy_of(each.path, number): NewFile(each.here, mode)}
-    return {each.path: NewFile(each.content, mode), **copy}
+def _written(differing: _DifferingFile, number: int, *, is_known: bool) -> dict[Path, NewFile]:
+    """Return the writes for one file: its pushed content, and a backup unless `is_known`."""
+    if differing.here is None:
+        return {differing.path: NewFile(differing.content, MODE)}
+    mode = differing.path.stat().st_mode & 0o777
+    backup = {} if is_known else {copy_of(differing.path, number): NewFile(differing.here, mode)}
+    return {differing.path: NewFile(differing.content, mode), **backup}

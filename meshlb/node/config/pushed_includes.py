@@ -1,7 +1,7 @@
-"""Makes the included files of a node the same as those of a push.
+"""Makes the TOML files that a node's configuration includes the same as those of a push.
 
-Unlike certificates, they are part of the configuration, so a node never keeps its own version. A
-file that the push lacks is set aside (renamed), as it would otherwise still be included.
+Unlike certificates, included files are part of the configuration, so a node never keeps its own
+version. A file that the push lacks is set aside (renamed), as it would otherwise still be included.
 """
 
 import os
@@ -18,7 +18,7 @@ from meshlb.node.config.pushed_files import FORCE, MODE
 
 
 def included_in(file: PushedFile | None) -> dict[str, bytes]:
-    """Return the included files that came with a push."""
+    """Return the content of each included file that came with a push, by its name."""
     if file is None:
         return {}
     attached = file.beside
@@ -27,93 +27,125 @@ def included_in(file: PushedFile | None) -> dict[str, bytes]:
 
 
 def changes_for(
-    config: Path, file: PushedFile, number: int, *, former: PushedFile | None, is_forced: bool
+    config_path: Path, file: PushedFile, number: int, *, former: PushedFile | None, is_forced: bool
 ) -> dict[Path, FileChange]:
-    """Return the changes on this node's disk for push `number`, with backups of lost content.
+    """Return the changes to included files for push `number`, with backups of lost content.
+
+    Args:
+        config_path: the configuration file of this node.
+        former: the previous push, if any.
+        is_forced: also replace or remove files that the previous push has not brought.
 
     Raises:
         ConfigError: a file cannot be read, or must not be replaced or removed.
     """
-    folder = config.absolute().parent
+    folder = config_path.absolute().parent
     patterns = includes.shared_patterns(file.content)
     pushed = included_in(file)
-    before = included_in(former)
-    if unsent := [each for each in patterns if "*" not in each and each not in pushed]:
+    previously_pushed = included_in(former)
+    # A pattern without a wildcard names a file that has to exist.
+    if unsent := [pattern for pattern in patterns if "*" not in pattern and pattern not in pushed]:
         raise ConfigError([f"include: {name} was not sent with the push" for name in unsent])
+
     changes: dict[Path, FileChange] = {}
     try:
-        surplus = [name for name in includes.find(patterns, folder) if name not in pushed]
+        not_in_push = [name for name in includes.find(patterns, folder) if name not in pushed]
         for name, content in pushed.items():
-            changes |= _written(folder / name, content, before.get(name), number)
-        replaced = [one for one in pushed if folder / one in changes and (folder / one).exists()]
-        if replaced or surplus:
-            _refuse_other_files(config.absolute(), file.content, [*replaced, *surplus])
-        changes |= {folder / name: SetAside(copy_of(folder / name, number)) for name in surplus}
+            changes |= _written(folder / name, content, previously_pushed.get(name), number)
+        replaced = [
+            pushed_name
+            for pushed_name in pushed
+            if folder / pushed_name in changes and (folder / pushed_name).exists()
+        ]
+        if replaced or not_in_push:
+            _refuse_other_files(config_path.absolute(), file.content, [*replaced, *not_in_push])
+        changes |= {folder / name: SetAside(copy_of(folder / name, number)) for name in not_in_push}
     except (OSError, ValueError) as error:
         raise ConfigError([str(error)]) from None
-    # The operator may never have had the file of another team or tool.
+
+    # Removal needs `--force`: the file may be another team's or tool's, which the operator lacks.
     remedy = "add it to the folder that you push; --force removes it and keeps a copy"
-    faults = [f"{folder / name} is not in the push: {remedy}" for name in surplus]
+    faults = [f"{folder / name} is not in the push: {remedy}" for name in not_in_push]
     if former is not None:  # The first push replaces files without `--force`.
-        unknown = [name for name in replaced if name not in before]
-        faults += [f"{folder / name} has other content on that node; {FORCE}" for name in unknown]
+        never_pushed = [name for name in replaced if name not in previously_pushed]
+        faults += [
+            f"{folder / name} has other content on that node; {FORCE}" for name in never_pushed
+        ]
     if faults and not is_forced:
         raise ConfigError(faults)
     return changes
 
 
-def _refuse_other_files(config: Path, content: bytes, names: list[str]) -> None:
+def _refuse_other_files(config_path: Path, content: bytes, names: list[str]) -> None:
     """Raise `ConfigError` if a file that a push would replace or remove has another purpose.
 
-    A new pattern can match any TOML file, and a link can lead to any file.
+    A new `include` pattern can match any TOML file, and a symbolic link can lead to any file.
+
+    Args:
+        content: the pushed main file.
+        names: the files that the push would replace or remove.
     """
-    present = read_content(config)
-    own = [
-        config.parent / str(name)
-        for each in (present, content)
-        for _, name in paths.find(includes.document_of(each), "node.own_file")
+    current_content = read_content(config_path)
+    own_files = [
+        config_path.parent / str(name)
+        for main_content in (current_content, content)
+        for _, name in paths.find(includes.document_of(main_content), "node.own_file")
     ]
-    reserved = {os.path.realpath(each) for each in (config, *own)}
-    included = set(includes.among(names, includes.shared_patterns(present)))
+    reserved = {os.path.realpath(reserved_path) for reserved_path in (config_path, *own_files)}
+    already_included = set(includes.among(names, includes.shared_patterns(current_content)))
     for name in names:
-        path = config.parent / name
-        if os.path.realpath(path) in reserved or not (name in included or _can_be_included(path)):
+        path = config_path.parent / name
+        if os.path.realpath(path) in reserved or not (
+            name in already_included or _can_be_included(path)
+        ):
             remedy = "move it on that node, or change `include` so that it does not match"
             raise ConfigError([f"{path} is not a file of routes and pools: {remedy}"])
 
 
 def _can_be_included(path: Path) -> bool:
+    """Return whether the file defines listeners or pools, and nothing else."""
     document = includes.document_of(includes.read_file(path, read_content))
     return bool(document) and document.keys() <= {"listener", "pool"}
 
 
 def _written(path: Path, content: bytes, before: bytes | None, number: int) -> dict[Path, NewFile]:
+    """Return the writes that give `path` the pushed `content`; none if it has that already.
+
+    The local content is backed up, unless it equals `before`, that of the previous push.
+    """
     if not os.path.exists(path):
         return {path: NewFile(content, MODE)}
-    here = includes.read_file(path, read_content)
+    local_content = includes.read_file(path, read_content)
     mode = path.stat().st_mode & 0o777
-    if here == content:
+    if local_content == content:
         return {}
-    copy = {} if here == before else {copy_of(path, number): NewFile(here, mode)}
-    return {path: NewFile(content, mode), **copy}
+    backup = (
+        {} if local_content == before else {copy_of(path, number): NewFile(local_content, mode)}
+    )
+    return {path: NewFile(content, mode), **backup}
 
 
-def edited_since(config: Path, file: PushedFile | None) -> list[Path]:
-    """Return the files that were edited, added or removed on this node since `file` was pushed."""
+def edited_since(config_path: Path, file: PushedFile | None) -> list[Path]:
+    """Return the files that were edited, added or removed on this node since `file` was pushed.
+
+    The list is never empty: if no particular file can be named, it holds the main file.
+    """
     if file is None:
-        return [config]
+        return [config_path]
     try:
-        edited = [] if read_content(config) == file.content else [config]
-        here = includes.read_shared(file.content, config.parent, read_content)
+        edited = [] if read_content(config_path) == file.content else [config_path]
+        local_includes = includes.read_shared(file.content, config_path.parent, read_content)
     except ValueError:
-        return [config]
-    names = {name for name, _ in here.items() ^ included_in(file).items()}
-    return [*edited, *(config.parent / name for name in sorted(names))] or [config]
+        return [config_path]
+    differing_names = {name for name, _ in local_includes.items() ^ included_in(file).items()}
+    return [*edited, *(config_path.parent / name for name in sorted(differing_names))] or [
+        config_path
+    ]
 
 
-def is_edited_after(config: Path, file: PushedFile, at_ms: int) -> bool:
-    """Return whether this node got a file that differs from the pushed `file` after `at_ms`."""
-    for path in edited_since(config, file):
+def is_edited_after(config_path: Path, file: PushedFile, at_ms: int) -> bool:
+    """Return whether a file that differs from the push `file` was changed after `at_ms`."""
+    for path in edited_since(config_path, file):
         with suppress(OSError):
             # A removal changes the folder. Copies may keep their mtime, but never their ctime.
             if (path if path.exists() else path.parent).stat().st_ctime > at_ms / 1_000:

@@ -1,17 +1,16 @@
-"""A push: all live members switch to another configuration file, or none does.
+"""Coordinates `meshlb push`: all live members switch to another configuration file, or none does.
 
-The node that receives `meshlb push` coordinates a two-phase commit: the file is proposed, every
-live member tries it out and keeps what it has prepared, and then the file is put in force by
-changing a value on which a majority agrees. The members' side is `meshlb.node.config.common_file`.
+The node that receives the command runs a two-phase commit. It proposes the file; every live member
+tries it out, and keeps what it has prepared; and then the file is put in force by changing a
+replicated value, on which a majority agrees. The members' side is `meshlb.node.config.common_file`.
 
 `push` runs these steps: `_checked` validates the file at this node, `_propose` stores it in the
-shared value, `_await_prepared` waits for the trials, `_commit` or `_abort` decides, and
+replicated value, `_await_prepared` waits for the votes, `_commit` or `_abort` decides, and
 `_await_applied` waits for the members to switch. `preview`, the dry run, always aborts.
 
-The *common file* is the configuration that all nodes share. Files that it names, such as
-certificates, travel with it (`beside`, `attached`). A *fault* is an error message for the operator.
-A member is *away* if it is dead; it catches up when it returns. A *witness* counts towards the
-majority, but serves no clients.
+Files that the configuration names, such as certificates, travel with it as attachments. Dead
+members catch up when they return. Witnesses, which count towards the majority but serve no clients,
+get no pushes.
 
 Decision: docs/adr/0039-the-nodes-agree-on-one-file.md.
 """
@@ -63,8 +62,7 @@ REPORT_TIMEOUT_S: Final = 5.0
 soon as there is a stream to it; one that has not by then does not support pushes."""
 
 ASK_EVERY_S: Final = 1.0
-"""How often to repeat the request to members that have not decided yet: a stream may have
-broken."""
+"""How often to repeat the proposal to members that have not voted yet: a stream may have broken."""
 
 DECIDE_S_MAX: Final = 15.0
 """How long to try to find out whether the file is in force if the majority is lost meanwhile."""
@@ -85,35 +83,43 @@ log = structlog.get_logger("meshlb.configuration")
 
 
 class ConfigPusher:
-    """Pushes configurations from one node, during one membership.
+    """Coordinates the pushes that operators send to this node, one at a time.
+
+    It also tells the status which members do not run the last push. An instance lasts for one
+    membership of the node in its cluster.
 
     Attributes:
-        common: this node's part in the common file.
-        new_addresses: finds the machines that use a floating address which a push adds.
+        common: this node's own part in pushes, which also receives the members' reports.
+        new_addresses: finds the machines that already use a floating address which a push adds.
         waiting_for: the members for which the current push is waiting; None if there is no push.
     """
 
     def __init__(
-        self, common: CommonFile, mesh: Mesh, programs: Tag, new_addresses: NewAddressCheck
+        self, participant: CommonFile, mesh: Mesh, programs: Tag, new_addresses: NewAddressCheck
     ) -> None:
         """Push to the other members in `mesh`; `programs` holds the release that each one runs."""
-        self.common = common
+        self.common = participant
         self._mesh = mesh
         self._programs = programs
         self.new_addresses = new_addresses
         self._answers: dict[tuple[NodeName, BootId], ProposalReply] = {}
+        """The latest reply of each member. The key has the boot id, so a restarted member votes
+        again.
+        """
         self._effects: dict[NodeName, PushEffects] = {}
+        """What the current push would change at each member."""
         self._ident = b""
+        """The id of the current push; empty if there is none."""
         self._options = {"is_forced": False, "is_for_upgrade": False}
         self._waiter = Waiter()
         self.waiting_for: tuple[NodeName, ...] | None = None
-        common.on_answer = self._take_answer
-        common.on_running = self._waiter.wake
-        common.on_effects = self._take_effects
+        participant.on_answer = self._take_answer
+        participant.on_running = self._waiter.wake
+        participant.on_effects = self._take_effects
 
     def _live(self) -> Mapping[NodeName, BootId]:
         """Return the live members with their boot ids, including this node."""
-        return {m.name: m.boot_id for m in self._mesh.proxies() if m.is_live}
+        return {member.name: member.boot_id for member in self._mesh.proxies() if member.is_live}
 
     async def push(
         self,
@@ -129,13 +135,13 @@ class ConfigPusher:
 
         Args:
             content: the content of the configuration file.
-            beside: the contents of the files that belong to it, by the names that it uses for them.
+            beside: the contents of the attached files, by their names in the configuration.
             by: the name of the person who pushes.
             is_forced: push even if that undoes a manual change or a later push.
             is_for_upgrade: accept settings that need an upgrade; each node that needs one keeps its
                 former configuration until then.
-            takes_addresses: add floating addresses even if other machines answer for them, unless
-                one is the permanent address of a member.
+            takes_addresses: add floating addresses even if other machines answer for them,
+                unless such an address is the permanent one of a member.
 
         Raises:
             AdminError: nothing has changed; or the outcome is unknown, if the error says so.
@@ -146,47 +152,56 @@ class ConfigPusher:
             )
             if conflicts := await self._address_conflicts(documents, is_taken=takes_addresses):
                 raise _refused(conflicts)
-            former = await self._propose(file, is_forced=is_forced)
+
+            previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
                 agreed = await self._commit(file)
             except BaseException:
                 await self._abort(file)
                 raise
-            self._send_proposal()
+            self._send_proposal()  # A repeated proposal makes the members look up the decision.
             log.info(
                 "the cluster accepted a configuration pushed by this user, under this serial"
                 " number",
                 number=agreed.number,
                 by=by,
             )
-            removed = (await in_own_thread(included_in, former)).keys() - included
-            changed = await in_own_thread(file.changes_from, former)
-            names = tuple(
+
+            # For the response, list the files that the push has removed or changed.
+            removed_includes = (await in_own_thread(included_in, previous_push)).keys() - included
+            changed_by_fingerprint = await in_own_thread(file.changes_from, previous_push)
+            changed_names = tuple(
                 name
-                for key, name in changed.items()
-                if key in agreed.replaced or not self._is_unchanged_everywhere(name)
+                for fingerprint, name in changed_by_fingerprint.items()
+                if fingerprint in agreed.replaced or not self._is_unchanged_everywhere(name)
             )
-            view = await self._await_applied(agreed, tuple(sorted(removed)), names)
-            return replace(view, for_witnesses=self._for_witnesses(documents[0], names))
+            view = await self._await_applied(agreed, tuple(sorted(removed_includes)), changed_names)
+            return replace(view, for_witnesses=self._for_witnesses(documents[0], changed_names))
 
     async def _address_conflicts(
         self, documents: Iterable[Mapping[str, Any]], *, is_taken: bool
     ) -> list[str]:
-        """Return a fault for each new floating address in use; if `is_taken`, only if permanent."""
-        listed = [address for document in documents for address in floating_in(document)]
-        if listed and (last := self.common.agreed.file) is not None:
+        """Return an error message for each new floating address that a machine already uses.
+
+        Args:
+            documents: the parsed TOML files of the push.
+            is_taken: the operator wants the addresses anyway, so only a member's permanent
+                address is an error.
+        """
+        addresses = [address for document in documents for address in floating_in(document)]
+        if addresses and (last_push := self.common.agreed.file) is not None:
             # An address of the last push is not new, although it may still wait for an upgrade.
-            _, pushed = await in_own_thread(_parts_of, last.content, {})
-            listed = [each for each in listed if each not in floating_in(pushed[0])]
+            _, last_documents = await in_own_thread(_parts_of, last_push.content, {})
+            addresses = [host for host in addresses if host not in floating_in(last_documents[0])]
         return [
             f"cluster.addresses: expected an unused address, but {self._described(conflict)}"
-            for conflict in await self.new_addresses.conflicts(listed)
+            for conflict in await self.new_addresses.conflicts(addresses)
             if conflict.is_permanent or not is_taken
         ]
 
     def _described(self, conflict: AddressConflict) -> str:
-        """Return who uses an address, and what the operator can do."""
+        """Return a message that says who uses an address, and what the operator can do."""
         host = conflict.host
         member = conflict.member
         if conflict.is_permanent:
@@ -206,27 +221,40 @@ class ConfigPusher:
         )
 
     def _for_witnesses(
-        self, document: Mapping[str, Any], changed: Iterable[str]
+        self, document: Mapping[str, Any], changed_files: Iterable[str]
     ) -> dict[str, tuple[str, ...]]:
-        """Return, for each witness, the changes that it needs too, as witnesses get no pushes."""
-        options = [f"cluster.{key}" for key in WITNESS_KEEPS]
-        lines = {line for each in self._effects.values() for line in each.lines(*options)}
-        authorities = {name for _, name in paths.find(document, "cluster.tls.ca")}
-        lines |= {f"file {name}: replaced" for name in changed if name in authorities}
+        """Return, for each witness, the changes that it needs too, as witnesses get no pushes.
+
+        Args:
+            document: the parsed main file of the push.
+            changed_files: the names of the files that the push changes.
+        """
+        witness_options = [f"cluster.{key}" for key in WITNESS_KEEPS]
+        lines = {
+            line for effects in self._effects.values() for line in effects.lines(*witness_options)
+        }
+        ca_files = {name for _, name in paths.find(document, "cluster.tls.ca")}
+        lines |= {f"file {name}: replaced" for name in changed_files if name in ca_files}
         return {
-            each.name: tuple(sorted(lines))
-            for each in (self._mesh.members() if lines else ())
-            if each.is_witness
-            and (each.state is not MemberState.LEFT or each.name in self._mesh.membership.voters)
+            member.name: tuple(sorted(lines))
+            for member in (self._mesh.members() if lines else ())
+            if member.is_witness
+            and (
+                member.state is not MemberState.LEFT or member.name in self._mesh.membership.voters
+            )
         }
 
     def _is_unchanged_everywhere(self, name: str) -> bool:
-        """Return whether no live member has to write this file of the push."""
-        effects = [self._effects.get(member, PushEffects()) for member in self._live()]
-        if name == common_file.MAIN or len(effects) == 1:  # A lone node may be where it was edited.
+        """Return whether no live member has to write the file `name` for this push."""
+        all_effects = [self._effects.get(member, PushEffects()) for member in self._live()]
+        # A lone node may be where the file was edited, and would then have nothing to write.
+        if name == common_file.MAIN or len(all_effects) == 1:
             return False
         folder = self.common.file.path.absolute().parent
-        return not any(each.may_write(os.path.relpath(folder / name, folder)) for each in effects)
+        return not any(
+            member_effects.may_write(os.path.relpath(folder / name, folder))
+            for member_effects in all_effects
+        )
 
     async def preview(
         self,
@@ -241,30 +269,39 @@ class ConfigPusher:
         with self._exclusive_push(is_forced=is_forced, is_for_upgrade=True):
             file, _, documents = await self._checked(content, beside, by=by, is_forced=is_forced)
             faults = await self._address_conflicts(documents, is_taken=takes_addresses)
-            former = await self._propose(file, is_forced=is_forced)
+            previous_push = await self._propose(file, is_forced=is_forced)
             try:
                 await self._await_prepared()
             except AdminError as error:
                 faults += error.faults
             finally:
                 await self._abort(file)
-            changed = await in_own_thread(file.changes_from, former)
-        written = [name for name in changed.values() if not self._is_unchanged_everywhere(name)]
-        older = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
-        effects = sorted((older | self._effects).items())
-        faults += [f"{name}: {fault}" for name, each in effects for fault in each.obstacles]
+            changed = await in_own_thread(file.changes_from, previous_push)
+
+        written_files = [
+            name for name in changed.values() if not self._is_unchanged_everywhere(name)
+        ]
+        # Members without this feature report no effects, and are listed as unknown.
+        unknown_effects = dict.fromkeys(self._mesh.lacking(Feature.UPGRADES), PushEffects())
+        effects_by_member = sorted((unknown_effects | self._effects).items())
+        faults += [
+            f"{name}: {fault}"
+            for name, member_effects in effects_by_member
+            for fault in member_effects.obstacles
+        ]
         nodes = {
-            str(name): NodeChangesView(needs=it.needs, changes=it.changes) for name, it in effects
+            str(name): NodeChangesView(needs=node_effects.needs, changes=node_effects.changes)
+            for name, node_effects in effects_by_member
         }
         return PushPreviewView(
             nodes=nodes,
             away=self._away(),
             faults=tuple(faults),
-            for_witnesses=self._for_witnesses(documents[0], written),
+            for_witnesses=self._for_witnesses(documents[0], written_files),
         )
 
     async def wait_until_idle(self) -> None:
-        """Wait for the end of this node's push or dry run; raise `AdminError` if it goes on."""
+        """Wait for this node's push or dry run to end; raise `AdminError` after a timeout."""
         if not await self._waiter.until(
             lambda: self.waiting_for is None, timeout_s=TRIAL_S_MAX, poll_s=ASK_EVERY_S
         ):
@@ -284,31 +321,45 @@ class ConfigPusher:
             self._ident = b""
 
     def _away(self) -> tuple[NodeName, ...]:
-        return tuple(sorted(m.name for m in self._mesh.proxies() if m.state is MemberState.DEAD))
+        return tuple(
+            sorted(
+                member.name for member in self._mesh.proxies() if member.state is MemberState.DEAD
+            )
+        )
 
     async def _checked(
         self, content: bytes, attached: Mapping[str, bytes], *, by: str, is_forced: bool
     ) -> tuple[PushedFile, list[str], list[dict[str, Any]]]:
-        """Check a push at this node; return it, and the result of `_parts_of`."""
+        """Validate a push at this node, and make it the current one.
+
+        Returns:
+            (the packed and signed push, the names of its included files, its parsed TOML files).
+
+        Raises:
+            AdminError: the push is refused.
+        """
         secret = None
         if self._mesh.keys is not None:
             self._mesh.keys.refuse_in_lockdown()
-            secret = self._mesh.keys.keyring.secrets[0]  # Now, as a lockdown may begin and end.
-        if minority := why_minority(self._mesh.membership):
-            raise _no_majority(minority)
+            # Read the secret now: a lockdown may begin and end before the push is signed.
+            secret = self._mesh.keys.keyring.secrets[0]
+        if minority_reason := why_minority(self._mesh.membership):
+            raise _no_majority(minority_reason)
         await self._await_reports()
         self._refuse_unsupported_files(attached)
-        name = self.common.name
+
+        own_name = self.common.name
         try:
             text_of(Path("the file"), content)  # Refuses a wrong encoding.
-            config = self.common.file.path
-            attached = await in_own_thread(with_present_credentials, config, attached)
+            config_path = self.common.file.path
+            attached = await in_own_thread(with_present_credentials, config_path, attached)
             included, documents = await in_own_thread(_parts_of, content, attached)
-            named = named_in(*documents)
-            ident, files = secrets.token_bytes(IDENT_BYTES), await self._with_kept(named, attached)
+            referenced = named_in(*documents)
+            ident = secrets.token_bytes(IDENT_BYTES)
+            all_attachments = await self._with_kept(referenced, attached)
             file = await in_own_thread(
                 lambda: PushedFile.of(
-                    ident, content, by=by, asked=name, beside=files, included=included
+                    ident, content, by=by, asked=own_name, beside=all_attachments, included=included
                 )
             )
             if secret is not None:
@@ -316,39 +367,45 @@ class ConfigPusher:
             await self.common.check(file, is_forced=is_forced)
             for document in documents:
                 self._refuse_unknown_rules(document)
-            if unreferenced := attached.keys() - {*named, *included}:
+            if unreferenced := attached.keys() - {*referenced, *included}:
                 raise ValueError(
                     f"the configuration does not refer to {', '.join(sorted(unreferenced))}"
                 )
         except ConfigError as error:
-            raise _refused(f"{name}: {fault}" for fault in error.faults) from None
+            raise _refused(f"{own_name}: {fault}" for fault in error.faults) from None
         except ValueError as error:
-            alone = (
+            hint = (
                 "; copy files to each node yourself, and push --without-files" if attached else ""
             )
-            raise _refused([f"{error}{alone}"]) from None
+            raise _refused([f"{error}{hint}"]) from None
         except (ValuesError, StoreError) as error:
             raise _no_majority(str(error)) from None
+
         self._answers.clear()
         self._effects.clear()
         self._ident = file.ident
         return file, included, documents
 
     async def _with_kept(
-        self, named: list[str], attached: Mapping[str, bytes]
+        self, referenced: list[str], attached: Mapping[str, bytes]
     ) -> dict[str, AttachedFile]:
-        """Return the pushed files, and those of earlier pushes that are still `named`.
+        """Return the `attached` files, plus those of the last push that are still `referenced`.
 
-        Members that were away need the earlier ones too.
+        Members that have missed the last push need its attachments too.
         """
-        agreed, now_ms = await self.common.read_agreed(), self.common.now_ms()
-        former = {} if agreed.file is None else agreed.file.beside
+        agreed = await self.common.read_agreed()
+        now_ms = self.common.now_ms()
+        previous = {} if agreed.file is None else agreed.file.beside
         files = {name: AttachedFile(content, now_ms) for name, content in attached.items()}
         if not self._without_file_support():
-            files |= {name: former[name] for name in named if name in former.keys() - attached}
+            files |= {
+                name: previous[name] for name in referenced if name in previous.keys() - attached
+            }
         # A file whose content is unchanged keeps its earlier timestamp.
-        same = {name for name in files.keys() & former if files[name][0] == former[name][0]}
-        return files | {name: former[name] for name in same}
+        unchanged = {
+            name for name in files.keys() & previous if files[name][0] == previous[name][0]
+        }
+        return files | {name: previous[name] for name in unchanged}
 
     def _without_file_support(self) -> list[NodeName]:
         """Return the live members whose release does not support files in a push."""
@@ -378,28 +435,30 @@ class ConfigPusher:
         Raises:
             AdminError: a member's release does not support files in a push.
         """
-        if attached and (older := self._without_file_support()):
+        if attached and (unsupported := self._without_file_support()):
             raise _refused(
                 f"{name}: runs {self._release_of(name)}, which cannot receive files with a push:"
                 f" upgrade it first, or copy {', '.join(attached)} to each node and push"
                 " --without-files"
-                for name in older
+                for name in unsupported
             )
 
     def _refuse_unknown_rules(self, document: Mapping[str, object]) -> None:
         """Raise `AdminError` if a member's release cannot apply a sticky rule of `document`."""
-        sources = (by for _, by in paths.find(document, "pool.*.sticky.*.by"))
-        if StickyBy.CERTIFICATE in sources and (older := self._mesh.lacking(Feature.CERTIFICATES)):
+        key_sources = (source for _, source in paths.find(document, "pool.*.sticky.*.by"))
+        if StickyBy.CERTIFICATE in key_sources and (
+            unsupported := self._mesh.lacking(Feature.CERTIFICATES)
+        ):
             raise _refused(
                 f"{name}: runs {self._release_of(name)}, which has no sticky rule"
                 ' `by = "certificate"`: upgrade it first'
-                for name in older
+                for name in unsupported
             )
 
     def _silent(self) -> tuple[NodeName, ...]:
         """Return the live members that have not reported their configuration."""
-        known = {*self.common.others, self.common.name}
-        return tuple(sorted(self._live().keys() - known))
+        reported = {*self.common.others, self.common.name}
+        return tuple(sorted(self._live().keys() - reported))
 
     def _why_silent(self, name: NodeName) -> str:
         if name in self.common.heard:
@@ -410,7 +469,7 @@ class ConfigPusher:
         )
 
     def _explained(self, name: NodeName, fault: str) -> str:
-        """Return a member's fault, with its cause if that is a release up to 0.3.2."""
+        """Return a member's error message, reworded if its cause is a release up to 0.3.2."""
         if ": include: unknown key" in fault:
             return f"runs {self._release_of(name)}, which has no `include`: upgrade it first"
         return fault
@@ -420,31 +479,38 @@ class ConfigPusher:
         return f"meshlb {version}" if version else "an earlier release of meshlb"
 
     async def _propose(self, file: PushedFile, *, is_forced: bool) -> PushedFile | None:
-        """Propose the file, unless another push is under way; return the file in force."""
+        """Store the file as the proposal, and return the push that is in force, if any.
+
+        Raises:
+            AdminError: another push is under way, the file is outdated, or there is no majority.
+        """
         now_ms = self.common.now_ms()
         until_ms = now_ms + round(1_000 * (TRIAL_S_MAX + DECIDE_S_MAX))
-        seen = AgreedFile()
+        last_read = AgreedFile()
 
-        def propose(agreed: AgreedFile) -> AgreedFile | None:
-            nonlocal seen
-            seen = agreed
+        def add_proposal(agreed: AgreedFile) -> AgreedFile | None:
+            nonlocal last_read
+            last_read = agreed
             if not is_forced and agreed.is_outdated(file):
+                # Leave the record unchanged; this is reported below as "outdated".
                 return agreed
             return common_file.proposed(
                 agreed, file, now_ms=now_ms, until_ms=until_ms, is_live=self._live().__contains__
             )
 
         try:
-            agreed = await self.common.change(propose)
+            agreed = await self.common.change(add_proposal)
         except (ValuesError, StoreError) as error:
             await self._abort(file)  # The proposal may have been stored all the same.
             raise _no_majority(str(error)) from None
         if agreed is None:
-            assert seen.proposed is not None
-            raise _busy(seen.proposed.asked, seen.proposed.by)
+            # Another proposal is pending.
+            assert last_read.proposed is not None
+            raise _busy(last_read.proposed.asked, last_read.proposed.by)
         if agreed.proposed is None or agreed.proposed.ident != file.ident:
             assert agreed.file is not None
-            if set(names := agreed.outdated_in(file)) - {common_file.MAIN}:
+            names = agreed.outdated_in(file)
+            if set(names) - {common_file.MAIN}:  # An attachment is outdated.
                 raise AdminError(
                     409,
                     "outdated",
@@ -464,16 +530,17 @@ class ConfigPusher:
         with trio.CancelScope(shield=True), trio.move_on_after(DROP_S_MAX):
             with contextlib.suppress(ValuesError, StoreError):
                 await self.common.change(lambda agreed: common_file.dropped(agreed, file.ident))
-            self._send_proposal()
+            self._send_proposal()  # The members look up the decision, and release their ports.
 
     # Replies from members ------------------------------------------------------------------
 
-    def _take_answer(self, sender: NodeName, answer: ProposalReply) -> None:
+    def _take_answer(self, sender: NodeName, reply: ProposalReply) -> None:
         boot_id = self._live().get(sender)
-        if answer.ident != self._ident or boot_id is None:
+        if reply.ident != self._ident or boot_id is None:
+            # The reply is about another push, or its sender is no longer live.
             return
-        if self._answers.get((sender, boot_id)) != answer:
-            self._answers[sender, boot_id] = answer
+        if self._answers.get((sender, boot_id)) != reply:
+            self._answers[sender, boot_id] = reply
             self._waiter.wake()
 
     def _take_effects(self, sender: NodeName, effects: PushEffects) -> None:
@@ -489,57 +556,59 @@ class ConfigPusher:
         Raises:
             AdminError: a member refuses the file, or does not answer.
         """
-        # This wait is in real time, because the proposal is a lease.
-        begun_at = trio.current_time()
-        refused_at = math.inf
+        # Unlike a timeout of `_waiter`, this limit also counts time in which this process is
+        # stalled, because the proposal expires in real time.
+        started_at = trio.current_time()
+        first_refusal_at = math.inf
 
-        def check_or_ask() -> bool:
-            nonlocal refused_at
+        def check_votes_or_resend() -> bool:
+            nonlocal first_refusal_at
             live = self._live()
-            answers = {name: self._answers.get((name, boot)) for name, boot in live.items()}
-            self.waiting_for = _not_done(answers)
+            replies = {name: self._answers.get((name, boot_id)) for name, boot_id in live.items()}
+            self.waiting_for = _not_done(replies)
             faults = [
                 f"{name}: {self._explained(name, fault)}"
-                for name, answer in sorted(answers.items())
-                for fault in (() if answer is None else answer.faults)
+                for name, reply in sorted(replies.items())
+                for fault in (() if reply is None else reply.faults)
             ]
+
             now = trio.current_time()
-            refused_at = min(refused_at, now) if faults else math.inf
-            if faults and (not self.waiting_for or now >= refused_at + REFUSED_S):
+            first_refusal_at = min(first_refusal_at, now) if faults else math.inf
+            # After a refusal, wait briefly for the other votes, to report their errors too.
+            if faults and (not self.waiting_for or now >= first_refusal_at + REFUSED_S):
                 raise _refused(faults)
             if not self.waiting_for:
                 return True
-            if now >= begun_at + TRIAL_S_MAX:
-                about = f"did not finish checking the file within {TRIAL_S_MAX:g} s"
-                raise _refused(f"{name}: {about}" for name in self.waiting_for)
+            if now >= started_at + TRIAL_S_MAX:
+                message = f"did not finish checking the file within {TRIAL_S_MAX:g} s"
+                raise _refused(f"{name}: {message}" for name in self.waiting_for)
             self._send_proposal()
             return False
 
-        await self._waiter.until(check_or_ask, poll_s=ASK_EVERY_S)
+        await self._waiter.until(check_votes_or_resend, poll_s=ASK_EVERY_S)
 
     # The decision --------------------------------------------------------------------------
 
     async def _commit(self, file: PushedFile) -> AgreedFile:
-        """Put the file in force.
+        """Commit the proposal, which puts the file in force; return the new replicated record.
 
         Raises:
             AdminError: the file was not accepted, or the outcome is unknown.
         """
-        ends_at = trio.current_time() + DECIDE_S_MAX
+        deadline = trio.current_time() + DECIDE_S_MAX
         now_ms = self.common.now_ms()
 
-        def accept(agreed: AgreedFile) -> AgreedFile | None:
-            return (
-                agreed
-                if _is_committed(file, agreed)
-                else common_file.accepted(agreed, file.ident, now_ms)
-            )
+        def commit_proposal(agreed: AgreedFile) -> AgreedFile | None:
+            # An attempt that raised an error may have been stored all the same.
+            if _is_committed(file, agreed):
+                return agreed
+            return common_file.accepted(agreed, file.ident, now_ms)
 
         while True:
             try:
-                agreed = await self.common.change(accept)
+                agreed = await self.common.change(commit_proposal)
             except (ValuesError, StoreError) as error:
-                if trio.current_time() < ends_at:
+                if trio.current_time() < deadline:
                     await trio.sleep(ASK_EVERY_S)
                     continue
                 raise AdminError(
@@ -549,27 +618,33 @@ class ConfigPusher:
                     " nodes apply the file or none does; `meshlb status` shows which",
                 ) from None
             if agreed is None:
+                # The proposal was withdrawn before it could be committed.
                 raise _refused(["a member timed out waiting for this push; push again"])
             return agreed
 
     async def _await_applied(
         self, agreed: AgreedFile, removed: tuple[str, ...], changed: tuple[str, ...]
     ) -> PushView:
-        """Wait until every member has applied the file, for a limited time."""
+        """Wait for a limited time until all live members run the file; return the response.
+
+        Args:
+            removed: the names of the included files that the push has removed.
+            changed: the names of the files that it has changed.
+        """
 
         def have_applied() -> bool:
-            outdated = self._with_other_file(agreed)
+            not_applied = self._with_other_file(agreed)
             to_upgrade = self._to_upgrade(agreed)
-            self.waiting_for = tuple(name for name in outdated if name not in to_upgrade)
+            self.waiting_for = tuple(name for name in not_applied if name not in to_upgrade)
             return not self.waiting_for
 
         await self._waiter.until(have_applied, timeout_s=FOLLOW_S_MAX)
-        outdated = self._with_other_file(agreed)
+        not_applied = self._with_other_file(agreed)
         to_upgrade = self._to_upgrade(agreed)
         return PushView(
             number=agreed.number,
-            taken_by=tuple(sorted(self._live().keys() - {*outdated})),
-            waiting_for=tuple(name for name in outdated if name not in to_upgrade),
+            taken_by=tuple(sorted(self._live().keys() - {*not_applied})),
+            waiting_for=tuple(name for name in not_applied if name not in to_upgrade),
             to_upgrade=to_upgrade,
             removed=removed,
             changed=changed,
@@ -579,43 +654,53 @@ class ConfigPusher:
 
     @property
     def is_in_force(self) -> bool:
-        """Whether this node uses the last push, if any, or a file that all have reloaded since."""
-        file = self.common.agreed.file
-        own = self.common.file.digest
-        if file is None or file.digest == own:
+        """Whether this node's file is the one that the cluster shares.
+
+        That is so if there was no push, if the node runs the last push, or if all members have
+        since reloaded the file that this node runs.
+        """
+        last_push = self.common.agreed.file
+        own_digest = self.common.file.digest
+        if last_push is None or last_push.digest == own_digest:
             return True
-        return self._is_replaced(file) and all(
-            it.digest == own for it in self.common.others.values()
+        return self._is_replaced(last_push) and all(
+            report.digest == own_digest for report in self.common.others.values()
         )
 
     def _is_replaced(self, pushed: PushedFile) -> bool:
         """Return whether all members have replaced the last push by a reload, or skipped it."""
         number = self.common.agreed.number
         return all(
-            each.faults == (NOT_RUN,)
-            or (each.number >= number and each.digest != pushed.digest and not each.faults)
-            for each in (self.common.running, *self.common.others.values())
+            report.faults == (NOT_RUN,)
+            or (report.number >= number and report.digest != pushed.digest and not report.faults)
+            for report in (self.common.running, *self.common.others.values())
         )
 
     def differing(self) -> dict[NodeName, str]:
-        """Return the live members that do not use the file pushed last, and why.
+        """Return, for each live member that does not use the last push, the reason as a text.
 
-        If no push is in force, return those whose tables differ from those of most members.
+        If no push is in force, return the members whose TOML tables differ from those of most
+        members.
         """
         agreed = self.common.agreed
         tables = self.common.tables
         release_of = self._programs.of
-        comparable = {n for n in self._live() if release_of(n) == release_of(self.common.name)}
+        # The digests of tables can be compared only between members of the same release.
+        comparable = {
+            member for member in self._live() if release_of(member) == release_of(self.common.name)
+        }
         differences = tables.lasting(comparable)
         if agreed.file is None or self._is_replaced(agreed.file):
             return {
-                name: f"it differs from {usual} in {some(unequal)}"
-                for name, (usual, unequal) in differences.items()
+                name: f"it differs from {typical_member} in {some(differing_tables)}"
+                for name, (typical_member, differing_tables) in differences.items()
             }
+
         reasons = {}
-        outdated = self._with_other_file(agreed)
-        unedited = min(comparable.difference(outdated), default=None)
-        for name in outdated:
+        not_applied = self._with_other_file(agreed)
+        # A member that runs the push, with which the tables of an edited file can be compared.
+        reference_member = min(comparable.difference(not_applied), default=None)
+        for name in not_applied:
             running = self.common.running if name == self.common.name else None
             running = running or self.common.others.get(name)
             if running is None:
@@ -629,26 +714,32 @@ class ConfigPusher:
                 reasons[name] = f"has not applied push {agreed.number} yet"
             else:
                 reasons[name] = f"its file was edited after push {agreed.number}"
-                if unedited and name in comparable and (unequal := tables.between(name, unedited)):
-                    reasons[name] += f", in {some(unequal)}"
-        for name, (usual, unequal) in differences.items():
-            if REDIS_PASSWORD in unequal:
-                reasons.setdefault(name, f"it differs from {usual} in {REDIS_PASSWORD}")
+                if (
+                    reference_member
+                    and name in comparable
+                    and (differing_tables := tables.between(name, reference_member))
+                ):
+                    reasons[name] += f", in {some(differing_tables)}"
+
+        # The password is not part of the push's digest, so it can differ on any member.
+        for name, (typical_member, differing_tables) in differences.items():
+            if REDIS_PASSWORD in differing_tables:
+                reasons.setdefault(name, f"it differs from {typical_member} in {REDIS_PASSWORD}")
         return reasons
 
     def _with_other_token(self) -> tuple[NodeName, ...]:
         """Return the members that report an admin token other than this node's."""
-        matching = (b"", self.common.token)
-        others = self.common.tokens
-        return tuple(sorted(name for name in others if others[name] not in matching))
+        matching = (b"", self.common.token)  # An empty fingerprint: the member has no token.
+        fingerprints = self.common.tokens
+        return tuple(sorted(name for name in fingerprints if fingerprints[name] not in matching))
 
     def _to_upgrade(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         """Return the live members that have stored the file, and will apply it after an upgrade."""
-        known = {**self.common.others, self.common.name: self.common.running}
+        reports = {**self.common.others, self.common.name: self.common.running}
         return tuple(
             sorted(
                 name
-                for name, running in known.items()
+                for name, running in reports.items()
                 if running.number == agreed.number and running.faults == (TO_UPGRADE,)
             )
         )
@@ -656,11 +747,11 @@ class ConfigPusher:
     def _with_other_file(self, agreed: AgreedFile) -> tuple[NodeName, ...]:
         """Return the live members that have not reported running the agreed file."""
         assert agreed.file is not None
-        known = {**self.common.others, self.common.name: self.common.running}
+        reports = {**self.common.others, self.common.name: self.common.running}
         matching = {
             name
-            for name, each in known.items()
-            if each.digest == agreed.file.digest and each.number >= agreed.number
+            for name, report in reports.items()
+            if report.digest == agreed.file.digest and report.number >= agreed.number
         }
         return tuple(sorted(self._live().keys() - matching))
 
@@ -668,22 +759,23 @@ class ConfigPusher:
 def _parts_of(
     content: bytes, attached: Mapping[str, bytes]
 ) -> tuple[list[str], list[dict[str, Any]]]:
-    """Return which files of a push are included, and the documents of these and the main file."""
+    """Return the names of a push's included files, and all its parsed TOML, main file first."""
     included = includes.among(attached, includes.shared_patterns(content))
     contents = content, *(attached[name] for name in included)
-    return included, [includes.document_of(each) for each in contents]
+    return included, [includes.document_of(text) for text in contents]
 
 
 def _is_committed(file: PushedFile, agreed: AgreedFile) -> bool:
     return agreed.file is not None and agreed.file.ident == file.ident
 
 
-def _not_done(answers: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeName, ...]:
+def _not_done(replies: Mapping[NodeName, ProposalReply | None]) -> tuple[NodeName, ...]:
+    """Return the members that have not voted yet."""
     return tuple(
         sorted(
             name
-            for name, answer in answers.items()
-            if answer is None or answer.verdict is FileVote.TRYING
+            for name, reply in replies.items()
+            if reply is None or reply.verdict is FileVote.TRYING
         )
     )
 

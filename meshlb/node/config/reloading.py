@@ -1,17 +1,17 @@
-"""A reload: the configuration file is read again and applied, without losing a connection.
+"""Reloads a node: reads its configuration again, and applies it without losing a connection.
 
 First everything is read and checked, then everything that can fail is prepared, and then all
-changes are made in one step. So a fault changes nothing. The name of a node, its ports and its
-directory stay the same until a restart: a file that changes them is refused as a whole, so that a
-node never applies half of a file.
+changes are committed in one step. So an error in the file changes nothing. The name of a node, its
+ports and its directory stay the same until a restart: a file that changes them is refused as a
+whole, so that a node never applies half of a file.
 
-A bug fails a reload like a fault in the file. If it interrupts the step that makes the changes, the
-previous rules are applied again; where that is impossible, `PartlyAppliedError` says so.
+A bug makes a reload fail as an error in the file does. If the bug interrupts the commit, the
+previous settings are applied again; where that is impossible, `PartlyAppliedError` says so.
 
-Five calls apply settings, one at a time: `reload` reads the node's file, `try_out` takes a pushed
-one, `refresh` follows Kubernetes, `use_files` follows new certificates or credentials, and `settle`
-moves listeners after an upgrade. Each runs `DataPlane.prepare` and `_commit_or_undo`. If files were
-read, `_adopt` then passes the settings to the rest of the node.
+Five methods apply settings, one at a time: `reload` reads the node's file, `try_out` takes a pushed
+file, `refresh` follows Kubernetes, `use_files` follows new certificates or credentials, and
+`settle` moves listeners after an upgrade. Each runs `DataPlane.prepare` and `_commit_or_undo`. If
+files were read, `_adopt` then passes the settings to the rest of the node.
 """
 
 import time
@@ -48,11 +48,13 @@ WAITING_MAX = 8
 """The number of reloads that may wait for the one under way; further ones are refused."""
 
 SETTLE_TRIES_MAX = 60
+"""How often to try to move the listeners to their new addresses after an upgrade."""
 SETTLE_EVERY_S = 0.5
 """The pause between attempts to bind a listener whose address the previous process may still
 use."""
 
 PART = "configuration changes"
+"""The name of this component in bug reports."""
 
 log = structlog.get_logger()
 
@@ -87,6 +89,7 @@ class ReloadFailure:
     at: float
     """The time of the failure, in seconds of the wall clock."""
     faults: tuple[str, ...]
+    """The error messages."""
     is_of_files: bool = False
     """Whether only `use_files` has failed, so that its next success clears this failure."""
     earlier: "ReloadFailure | None" = None
@@ -102,10 +105,11 @@ class Reloader:
         dates: when the certificates in use expire.
         loaded_at: when the settings were applied, in seconds of the wall clock.
         last_failure: the latest failure; None once a reload has succeeded.
-        warnings: what the last reload did that the operator may not expect, such as an earlier
-            override that still applies in place of a new weight.
+        warnings: results of the last reload that the operator may not expect, such as a weight
+            that was set by a command, and still overrides the new weight in the file.
         on_change: called with new settings once they are in force.
-        on_credentials: the same, but also called when only certificate files have changed.
+        on_credentials: like `on_change`, but also called when only the files of certificates or
+            credentials have changed.
         succeeded: the number of successful reloads.
         failed: the number of failed reloads.
     """
@@ -129,8 +133,8 @@ class Reloader:
             settings: the settings with which the node was started.
             mesh: the mesh of this node.
             serving: the part of this node that serves clients.
-            overrides: puts operators' overrides in force.
-            complete: adds the routes and pools that do not come from the file; see `refresh`.
+            overrides: applies the states, weights and splits that operators have set by commands.
+            complete: adds the routes and pools that come from Kubernetes instead of the file.
             site_lifetimes: returns the expiry dates of certificates that are not from the file.
             revoked: the credentials that the node knew to be revoked before an upgrade.
 
@@ -150,8 +154,10 @@ class Reloader:
         self._overrides = overrides
         self._complete = complete
         self._turn = trio.Lock()
+        """Lets only one change of the settings run at a time."""
         self._waiting = 0
         self._is_partly_applied = False
+        """Whether a failed commit has left the data plane with a mix of old and new settings."""
         self._may_begin = trio.Event()
         self.settings = settings
         self._site_lifetimes = site_lifetimes
@@ -166,7 +172,7 @@ class Reloader:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a reload is waiting that has not read the file yet."""
+        """Whether a reload is queued, and has not read the file yet."""
         return self._waiting > 0
 
     def begin(self) -> None:
@@ -180,7 +186,7 @@ class Reloader:
             The differences between the two configurations.
 
         Raises:
-            ConfigError: lists every fault of the file, and every other obstacle; nothing has
+            ConfigError: lists every error in the file, and every other obstacle; nothing has
                 changed.
         """
         if self._waiting >= WAITING_MAX:
@@ -191,6 +197,7 @@ class Reloader:
             await self._turn.acquire()
         finally:
             self._waiting -= 1
+
         try:
             with errors_as_faults():
                 return await self._reload(self._load, _at_once)
@@ -207,7 +214,10 @@ class Reloader:
 
     @asynccontextmanager
     async def _changing(self) -> AsyncIterator[None]:
-        """Wait for the node's start and for other changes; the block raises only `ConfigError`."""
+        """Hold the reload lock, after waiting for the node's start.
+
+        Any exception in the block becomes a `ConfigError`.
+        """
         await self._may_begin.wait()
         async with self._turn:
             with errors_as_faults():
@@ -220,15 +230,15 @@ class Reloader:
         *,
         is_for_upgrade: bool,
     ) -> None:
-        """Prepare everything for other settings than the file's, and apply them if confirmed.
+        """Prepare a reload with the settings of a push, and apply them if `may_begin` agrees.
 
         No other reload runs in between.
 
         Args:
             load: reads and checks the settings, like `load` of `__init__`.
             may_begin: returns whether to apply the settings; it may take a while.
-            is_for_upgrade: call `may_begin` even if only an upgrade can apply the settings, which
-                then changes nothing here.
+            is_for_upgrade: call `may_begin` even if only an upgrade can apply the settings. The
+                running settings then stay as they are.
 
         Raises:
             ConfigError: as for `reload`, but this is not recorded as a failed reload.
@@ -237,7 +247,7 @@ class Reloader:
             await self._reload(load, may_begin, is_for_upgrade=is_for_upgrade)
 
     async def refresh(self) -> None:
-        """Apply the settings again, as the routes and pools that `complete` adds have changed.
+        """Apply the settings again, because the routes and pools from Kubernetes have changed.
 
         Raises:
             ConfigError: they cannot be applied; nothing has changed.
@@ -248,32 +258,34 @@ class Reloader:
                 settings = _for_full_reload(settings)
             change = await self._serving.plane.prepare(settings)
             if self._serving.handover.is_paused:
-                # The next membership, if there is one, applies the settings.
+                # A hot upgrade is under way. The next membership, if there is one, applies the
+                # settings.
                 change.close()
                 return
             await self._commit_or_undo(change)
             await self._serving.caught_up(change.among)
 
-    async def use_files(self, basis: Settings, contents: Mapping[Path, bytes]) -> bool:
-        """Apply the settings `basis` again, with new `contents` of some of their files.
+    async def use_files(self, base_settings: Settings, contents: Mapping[Path, bytes]) -> bool:
+        """Apply `base_settings` again, with new `contents` of certificates or credentials.
 
         Returns:
-            False if nothing was done, because other settings are in force or the node is leaving.
+            False if nothing was done, because `base_settings` is no longer in force, or the node is
+            leaving or being upgraded.
 
         Raises:
             ConfigError: the contents cannot be applied; nothing has changed.
         """
 
         def load() -> Settings:
-            return with_contents(_for_full_reload(basis), contents)
+            return with_contents(_for_full_reload(base_settings), contents)
 
         async with self._changing():
             plane = self._serving.plane
-            if self.settings is not basis or plane.draining:
+            if self.settings is not base_settings or plane.draining:
                 return False
             settings, cluster, credentials, _ = await in_own_thread(self._read, load)
             change = await plane.prepare(self._complete(settings), tries_writing=False)
-            if self._serving.handover.is_paused:
+            if self._serving.handover.is_paused:  # A hot upgrade is under way.
                 change.close()
                 return False
             await self._commit_or_undo(change)
@@ -284,19 +296,28 @@ class Reloader:
             return True
 
     async def _commit_or_undo(self, change: PreparedChange) -> tuple[str, ...]:
-        """Do as `_commit`, without a checkpoint; if that fails, restore the previous rules."""
+        """Call `_commit` and return its result; if it fails, restore the previous settings.
+
+        A successful commit does not yield to other tasks.
+
+        Raises:
+            ConfigError: the commit has failed. `PartlyAppliedError` if the undo has failed too.
+        """
         plane = self._serving.plane
-        before = plane.settings
+        previous_settings = plane.settings
         try:
             with errors_as_faults():
                 return self._commit(change)
         except ConfigError as error:
-            self._is_partly_applied = True
+            self._is_partly_applied = True  # The `_commit` below clears this if it succeeds.
             with suppress(ConfigError), errors_as_faults():
-                wanted = {*change.sockets.by_name.values()}
-                for sock in wanted - {it.sock for it in plane.listeners.held_sockets}:
+                # Close the sockets of the failed change that no listener has taken.
+                new_sockets = {*change.sockets.by_name.values()}
+                for sock in new_sockets - {held.sock for held in plane.listeners.held_sockets}:
                     sock.close()
-                self._commit(await plane.prepare(_for_full_reload(before), tries_writing=False))
+                self._commit(
+                    await plane.prepare(_for_full_reload(previous_settings), tries_writing=False)
+                )
                 await self._serving.caught_up()
             if self._is_partly_applied:
                 self._serving.finish_commit()
@@ -304,25 +325,25 @@ class Reloader:
             raise
 
     def _commit(self, change: PreparedChange) -> tuple[str, ...]:
-        """Apply a change; return a line for each override that takes precedence over it."""
+        """Apply a change; return a warning for each override that takes precedence over it."""
         backends = self._serving.backends(change.among)
-        weights = {backend: backend.configured_weight for _, backend in backends}
-        splits = self._serving.plane.settings.splits
+        old_weights = {backend: backend.configured_weight for _, backend in backends}
+        old_splits = self._serving.plane.settings.splits
         overrides = self._overrides
         self._serving.commit(change)
-        met = (
-            *overrides.apply_after_reload(weights, change.among),
-            *overrides.splits_after_reload(splits),
+        override_warnings = (
+            *overrides.apply_after_reload(old_weights, change.among),
+            *overrides.splits_after_reload(old_splits),
         )
         self._is_partly_applied = False
-        return met
+        return override_warnings
 
     async def settle(self) -> None:
         """Move listeners to their configured addresses, after an upgrade that has changed these.
 
-        The previous process had clients there, and may need a moment to end.
+        The previous process had clients at the old addresses, and may need a moment to exit.
         """
-        for left in reversed(range(SETTLE_TRIES_MAX)):
+        for tries_left in reversed(range(SETTLE_TRIES_MAX)):
             async with self._turn:
                 plane = self._serving.plane
                 if plane.is_settled or plane.draining or self._serving.handover.is_paused:
@@ -333,7 +354,7 @@ class Reloader:
                         await self._commit_or_undo(change)
                         await self._serving.caught_up()
                 except ConfigError as error:
-                    if not left:
+                    if not tries_left:
                         self.last_failure = ReloadFailure(time.time(), tuple(error.faults))
                         log.error(
                             "cannot move listeners to their new addresses; keeping the old ones",
@@ -344,52 +365,68 @@ class Reloader:
     async def _reload(
         self,
         load: Callable[[], Settings],
-        may_begin: Callable[[], Awaitable[bool]],
+        should_apply: Callable[[], Awaitable[bool]],
         *,
         is_for_upgrade: bool = False,
     ) -> tuple[Difference, ...]:
-        settings, cluster, credentials, found = await in_own_thread(self._read, load)
-        # `late` changes need a new process. A push for an upgrade may have them, but is then only
-        # checked here, not applied.
-        refused = late = [each for each in found if each.needs_restart]
+        """Read, check, prepare and apply settings; return the differences that were applied."""
+        settings, cluster_options, credentials, changes = await in_own_thread(self._read, load)
+
+        # Some changes need a new process. A push for an upgrade may have them, but is then only
+        # checked here, not applied. Even such a push cannot change what identifies this node, or
+        # what has to differ between nodes.
+        refused = not_reloadable = [
+            difference for difference in changes if difference.needs_restart
+        ]
         if is_for_upgrade:
-            refused = [each for each in late if each.needs_another_node or each.is_own]
-        is_common = load is not self._load  # The settings come from a push.
-        faults = [f"{each}; {_remedy(each, is_common=is_common)}" for each in refused]
-        if cluster is not None and self._mesh.keys is not None:
-            refusal = self._mesh.keys.refusal_of(cluster.secrets)
-            faults += [f"cluster.secrets: {refusal}"] if refusal is not None else []
+            refused = [
+                difference
+                for difference in not_reloadable
+                if difference.needs_another_node or difference.is_own
+            ]
+        is_push = load is not self._load
+        faults = [
+            f"{difference}; {_remedy(difference, is_common=is_push)}" for difference in refused
+        ]
+        if cluster_options is not None and self._mesh.keys is not None:
+            refusal = self._mesh.keys.refusal_of(cluster_options.secrets)
+            if refusal is not None:
+                faults += [f"cluster.secrets: {refusal}"]
         if faults:
             raise ConfigError(faults)
         self._refuse_if_leaving()
+
         change = await self._serving.plane.prepare(self._complete(settings))
         try:
-            is_wanted = await may_begin()
-            self._refuse_if_leaving()
+            is_confirmed = await should_apply()
+            self._refuse_if_leaving()  # A drain or an upgrade may have begun meanwhile.
         except BaseException:
             change.close()
             raise
-        if late or not is_wanted:
+        if not_reloadable or not is_confirmed:
             change.close()
             return ()
+
         # No other task runs until all changes are made.
-        overridden = await self._commit_or_undo(change)
-        self.warnings = (*overridden, *dropped_cookie_prefixes(self.settings, settings))
-        self._adopt(settings, cluster, credentials, self.on_change)
+        override_warnings = await self._commit_or_undo(change)
+        self.warnings = (*override_warnings, *dropped_cookie_prefixes(self.settings, settings))
+        self._adopt(settings, cluster_options, credentials, self.on_change)
         self.loaded_at = time.time()
         self.last_failure = None
         self.succeeded += 1
         with Contained(PART):  # The settings are in force, whatever happens now.
-            await self._finish(settings, found)
-        return found
+            await self._finish(settings, changes)
+        return changes
 
-    async def _finish(self, settings: Settings, found: Iterable[Difference]) -> None:
+    async def _finish(self, settings: Settings, applied: Iterable[Difference]) -> None:
         """Wait for the workers and the disk, and log the reload with its warnings."""
         await self._serving.caught_up()
-        await self._mesh.disk.wait()  # The next start may have only the new secrets.
-        changes = [*map(str, found), *self.warnings]
+        # Let the disk writes finish: the next start may find only the new secrets in the file.
+        await self._mesh.disk.wait()
+        changes = [*map(str, applied), *self.warnings]
         log.info("configuration reloaded", changes=changes)
-        with suppress(ConfigError):  # Readers of a new log expect the file before its first line.
+        # Create new access logs now, as their readers expect the file before its first line.
+        with suppress(ConfigError):
             await in_own_thread(access_log.try_out, settings.listeners, settings.redis_clients)
         await in_own_thread(advise, settings)
         await self._read_dates()
@@ -397,41 +434,50 @@ class Reloader:
     def _adopt(
         self,
         settings: Settings,
-        cluster: ClusterOptions | None,
+        cluster_options: ClusterOptions | None,
         credentials: NodeSecrets,
-        *followers: Callable[[Settings], None],
+        *callbacks: Callable[[Settings], None],
     ) -> None:
         """Give the settings to the rest of the node, even if one part fails to take them.
 
         This is never undone, as that could bring back a revoked secret.
+
+        Args:
+            callbacks: further callbacks to call with the settings, after `on_credentials`.
+
+        Raises:
+            PartlyAppliedError: a bug has kept one part from taking them.
         """
-        step = Contained(PART)
-        if cluster is not None:
-            with step:
-                self._mesh.reconfigure(cluster)
+        # This context reports an exception in its block as a bug, and carries on.
+        contain_bugs = Contained(PART)
+        if cluster_options is not None:
+            with contain_bugs:
+                self._mesh.reconfigure(cluster_options)
         self.settings = settings
         self.credentials = credentials
-        with step:
+        with contain_bugs:
             self._save_revoked()
-        for follow in self.on_credentials, *followers:
-            with step:
-                follow(settings)
+        for callback in self.on_credentials, *callbacks:
+            with contain_bugs:
+                callback(settings)
+
         if self.last_failure is not None and self.last_failure.is_of_files:
             self.last_failure = self.last_failure.earlier
-        if step.has_failed:
-            # Also after a push or a rotation, whose next attempt may find nothing left to do.
+        if contain_bugs.has_failed:
+            # Record the failure also after a push or a rotation, whose next attempt may find
+            # nothing left to do.
             error = PartlyAppliedError()
             self.last_failure = ReloadFailure(
                 time.time(),
                 tuple(error.faults),
-                # Only `use_files` passes no followers.
-                is_of_files=not followers,
-                earlier=None if followers else self.last_failure,
+                # Only `use_files` passes no callbacks.
+                is_of_files=not callbacks,
+                earlier=None if callbacks else self.last_failure,
             )
             raise error
 
     def _save_revoked(self) -> None:
-        """Keep new revocations for the next start; after a failure, the next reload tries again."""
+        """Save revoked credentials for the next start; if that fails, the next reload retries."""
         folder = self.settings.node.data_dir
         revoked = self.credentials.revoked
         if folder is None or revoked == self._saved_revoked:
@@ -461,10 +507,16 @@ class Reloader:
     def _read(
         self, load: Callable[[], Settings]
     ) -> tuple[Settings, ClusterOptions | None, NodeSecrets, tuple[Difference, ...]]:
-        """Read the file and compare it with the settings in force.
+        """Load the settings, and compare them with those in force.
 
         This runs in a thread, as it takes a while with thousands of backends.
+
+        Returns:
+            (the settings, the cluster's options if there is a cluster, the credentials, the
+            differences from the settings in force).
         """
+        # Keep the contents of named files in memory if one of them may be replaced without a
+        # reload.
         settings = kept_if_needed(load())
         cluster = settings.cluster
         options = None if cluster is None else ClusterOptions.of(cluster)
@@ -473,9 +525,14 @@ class Reloader:
         except ValueError as error:  # The file has changed since `load`.
             raise ConfigError([str(error)]) from None
         # A revoked credential that the node started with must not hold up other changes.
-        loaded = {(each.label, each.digest) for each in self.credentials.files}
-        if returned := [it for it in credentials.refused if (it.label, it.digest) not in loaded]:
-            raise ConfigError([why_refused(each) for each in returned])
+        already_loaded = {(file.label, file.digest) for file in self.credentials.files}
+        newly_refused = [
+            revoked_file
+            for revoked_file in credentials.refused
+            if (revoked_file.label, revoked_file.digest) not in already_loaded
+        ]
+        if newly_refused:
+            raise ConfigError([why_refused(file) for file in newly_refused])
         return settings, options, credentials, self.changes_to(settings)
 
     def changes_to(self, settings: Settings) -> tuple[Difference, ...]:
@@ -485,14 +542,18 @@ class Reloader:
         cluster = settings.cluster
         if cluster and before.cluster and keys and cluster.secrets == keys.keyring.secrets:
             # The file lists the secrets that the keyring already has, so they are no change.
-            followed = before.cluster.model_copy(update={"secrets": cluster.secrets})
-            before = before.model_copy(update={"cluster": followed})
+            with_same_secrets = before.cluster.model_copy(update={"secrets": cluster.secrets})
+            before = before.model_copy(update={"cluster": with_same_secrets})
         return differences(before, settings)
 
 
 def _for_full_reload(settings: Settings) -> Settings:
-    """Copy the listeners, or the data plane would assume that only sites have changed."""
-    listeners = tuple(each.model_copy() for each in settings.listeners)
+    """Return settings that make the data plane rebuild everything.
+
+    The listeners are copied: with the same objects, it would assume that only the sites from
+    Kubernetes have changed.
+    """
+    listeners = tuple(listener.model_copy() for listener in settings.listeners)
     return settings.model_copy(update={"listeners": listeners})
 
 
@@ -501,6 +562,7 @@ async def _at_once() -> bool:
 
 
 def _remedy(refused: Difference, *, is_common: bool) -> str:
+    """Return the advice for the operator about a change that a reload cannot apply."""
     if is_common and refused.is_own:
         return "a setting that differs between nodes belongs in each node's `own_file`"
     if refused.restart_steps:

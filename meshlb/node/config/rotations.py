@@ -1,19 +1,19 @@
-"""Replaces an admin token, the Redis password or the CA on all nodes that share it.
+"""Rotates an admin token, the Redis password or the CA on all nodes that share it.
 
-A *rotation* works like a configuration push: every live node tries to write the files, the decision
-is stored in a replicated value, and a node that was away catches up from it. That value is separate
-from the pushed file, so a rotation needs no push, and pushes through releases up to 0.4.1 cannot
-drop it.
+A rotation works like a configuration push: every live node checks that it can write the files, the
+decision is stored in a replicated value (a record on which a majority agrees), and a node that was
+down catches up from it. That value is separate from the pushed file, so a rotation needs no push,
+and pushes through releases up to 0.4.1 cannot drop it.
 
 Each new credential is encrypted with the one that it replaces. So a node with a token of its own
 keeps it, and neither that node nor a witness learns the token of the others. A member that has
 stolen the old credential could read the new one. After `credential_changes.after_theft`, no node
 applies the thief's rotations, even if it gets the stolen credential back.
 
-The operator *begins* a rotation, updates the clients, and *finishes* it, which revokes the old
-credential. For each of the two steps, `rotate` asks all members for a trial, stores the step in the
-value, and asks them to apply it. Each member then runs `_follow`, which writes its files and
-reloads them.
+The operator begins a rotation with `meshlb keys rotate`, updates the clients, and runs the command
+again with `--finish`, which revokes the old credential. For each of the two steps, `rotate` asks
+all members for a dry run, stores the step in the replicated value, and asks them to apply it. Each
+member then runs `_follow`, which writes its files and reloads them.
 
 Spec: protocol/spec/broadcast.md, B110 to B112.
 """
@@ -72,13 +72,15 @@ from meshlb.wire.topics import PayloadCodec, Topic
 from meshlb.wire.versions import Feature
 
 KEY: Final = OWN_KEYS + b"rotations"
+"""The key of the replicated value that lists the rotations, the oldest first."""
 
 ANSWER_S_MAX: Final = 30.0
 """How long a member may take to try out a rotation, and again to apply it."""
 
 OVERDUE_MS: Final = 7 * 86_400_000
-"""The age at which an unfinished rotation becomes a finding. It is never finished automatically,
-because that would lock out forgotten clients at a time when nobody watches."""
+"""The age at which `meshlb status` reports an unfinished rotation. It is never finished
+automatically, because that would lock out forgotten clients at a time when nobody watches.
+"""
 
 NONCE_BYTES: Final = 12
 
@@ -86,28 +88,31 @@ log = structlog.get_logger("meshlb.configuration")
 
 
 class Rotation(NamedTuple):
-    """A `Replacement` on which the nodes have agreed."""
+    """The replacement of one credential by another, as stored in the replicated value."""
 
     label: str
     """The name of the credential, as `meshlb keys rotate` takes it."""
     old: bytes
+    """The SHA-256 digest of the replaced credential."""
     new: bytes
-    """The SHA-256 digests of the replaced credential and of its successor."""
+    """The SHA-256 digest of its successor."""
     is_finished: bool
+    """Whether the old credential is revoked; until then, it still works."""
     sealed: bytes = b""
-    """The new content, which only a holder of the old credential can read."""
+    """A nonce and the encrypted new content, which only a holder of the old credential can read."""
     begun_ms: int = 0
+    """When the rotation began, in milliseconds since 1970; 0 if that is unknown."""
 
     @classmethod
     def of(cls, file: CredentialFile, now_ms: int) -> Self:
-        """Make a successor for the credential in `file`."""
+        """Generate a successor for the credential in `file`, and return the unfinished rotation."""
         content = new_credential(file.label, os.urandom(SEED_BYTES))
         nonce = os.urandom(NONCE_BYTES)
         sealed = nonce + _cipher(file).encrypt(nonce, content, None)
         return cls(file.label, file.digest, digest_of(content), False, sealed, now_ms)
 
     def content_after(self, file: CredentialFile) -> bytes:
-        """Return the new content; raise `ValueError` if it cannot be decrypted."""
+        """Decrypt the new content with the old credential in `file`, or raise `ValueError`."""
         try:
             return _cipher(file).decrypt(self.sealed[:NONCE_BYTES], self.sealed[NONCE_BYTES:], None)
         except (InvalidTag, ValueError):
@@ -118,6 +123,7 @@ class Rotation(NamedTuple):
 
 
 def _cipher(file: CredentialFile) -> AESGCM:
+    """Return the cipher whose key is derived from the credential in `file`."""
     # The credential is the message, not the key: HMAC replaces a long key by its SHA-256, and all
     # members know that digest.
     return AESGCM(hmac.digest(b"meshlb rotation", normalized(file.content), "sha256"))
@@ -127,91 +133,117 @@ Rotations = tuple[Rotation, ...]
 
 _VALUE: Final = PayloadCodec(Rotations)
 _ROWS: Final = PayloadCodec(tuple[Any, ...])
+"""The codec for rotations as plain tuples, which keeps the fields that later releases add."""
 ROTATED: Final = Topic("rotated", tuple[bytes, ...])
 """The digests of all replaced credentials, from which a peer sees that it has missed a rotation."""
 
 
 class RotationQuery(NamedTuple):
-    """A request to follow the shared value, and to report on one rotation."""
+    """A request to apply the stored rotations, and to report on one rotation."""
 
     rotation: Rotation
     is_trial: bool
-    """True if the rotation is only to be tried out, as it is not in the shared value yet."""
+    """True for a dry run of a rotation that is not in the replicated value yet."""
 
 
 class RotationReport(NamedTuple):
     """The answer to a `RotationQuery`."""
 
     is_shared: bool
-    """False if the node has another credential, or none."""
+    """Whether the node has the rotation's old or new credential, and not another or none."""
     fault: str
+    """Why the node cannot apply the rotation; empty if it can."""
 
 
 def rotated(file: CredentialFile, rotations: Rotations) -> tuple[CredentialFile, bytes]:
-    """Return `file` after these rotations, and the CA that is about to replace it, if any.
+    """Return `file` after these rotations, and the CA that is about to replace it (or b"").
 
-    Nodes check tokens and passwords, so they can accept two. Clients check the CA, so nodes keep
-    the old one until all clients trust both.
+    Nodes check tokens and passwords, so they can accept two, and switch immediately. Clients check
+    the CA, so nodes keep the old one until the rotation is finished and all clients trust both.
     """
-    coming = b""
-    for each in rotations:
-        if each.label == file.label and each.old == file.digest:
-            if file.label == CA and not each.is_finished:
-                coming = each.content_after(file)
+    next_ca = b""
+    for rotation in rotations:
+        if rotation.label == file.label and rotation.old == file.digest:
+            if file.label == CA and not rotation.is_finished:
+                next_ca = rotation.content_after(file)
             else:
-                file = replace(file, content=each.content_after(file))
+                file = replace(file, content=rotation.content_after(file))
+
+    # Walk back from the resulting credential, to list the replacements that have led to it.
     history = list[Replacement]()
     digest = file.digest
-    for each in reversed(rotations):
-        if each.new == digest:
-            history.insert(0, Replacement(each.old, each.new, each.is_finished))
-            digest = each.old
-    return with_history(file, history), coming
+    for rotation in reversed(rotations):
+        if rotation.new == digest:
+            history.insert(0, Replacement(rotation.old, rotation.new, rotation.is_finished))
+            digest = rotation.old
+    return with_history(file, history), next_ca
 
 
 def can_restore(file: CredentialFile, rotations: Rotations) -> bool:
-    """Return whether `rotations` repeat all replacements since the revoked credential in `file`.
+    """Return whether `rotations` lead from the revoked credential in `file` to the current one.
 
-    The replacement after a theft is not among `rotations`, which may have the thief's instead.
+    They have to repeat each replacement that the file's history has since that credential. The
+    replacement after a theft is not among `rotations`, which may have the thief's instead.
     """
-    since = [*dropwhile(lambda each: each.old != file.digest, file.history)]
-    successors = {each.old: each.new for each in reversed(rotations) if each.label == file.label}
-    return bool(since) and all(successors.get(each.old) == each.new for each in since)
+    later_replacements = [*dropwhile(lambda step: step.old != file.digest, file.history)]
+    successors = {step.old: step.new for step in reversed(rotations) if step.label == file.label}
+    return bool(later_replacements) and all(
+        successors.get(step.old) == step.new for step in later_replacements
+    )
 
 
 def with_rotation(new: Rotation, rotations: Rotations) -> Rotations:
-    """Add a rotation, or finish it. Of two that begin at the same time, the first one stays."""
-    if all((each.label, each.old) != (new.label, new.old) for each in rotations):
+    """Return `rotations` with `new` added, or with its entry marked as finished.
+
+    If two rotations of one credential begin at the same time, the first one stays.
+    """
+    if all((rotation.label, rotation.old) != (new.label, new.old) for rotation in rotations):
         return (*rotations, new)[-HISTORY_MAX:]
-    return tuple(new if each.new == new.new and new.is_finished else each for each in rotations)
+    return tuple(
+        new if rotation.new == new.new and new.is_finished else rotation for rotation in rotations
+    )
 
 
 def repacked(rotations: Rotations, before: bytes) -> bytes:
     """Pack `rotations`, keeping any fields of later releases from the packed value `before`."""
     rows = _ROWS.unpack(before) if before else ()
-    unknown = {row[1:3]: row[len(Rotation._fields) :] for row in rows}
-    return _ROWS.pack(tuple((*it, *unknown.get((it.old, it.new), ())) for it in rotations))
+    # The fields after those that this release knows, by the (old, new) digests of each row.
+    unknown_fields = {row[1:3]: row[len(Rotation._fields) :] for row in rows}
+    return _ROWS.pack(
+        tuple(
+            (*rotation, *unknown_fields.get((rotation.old, rotation.new), ()))
+            for rotation in rotations
+        )
+    )
 
 
 class CredentialRotator:
-    """One node's part in rotations, during one membership.
+    """Coordinates the rotations that operators request here, and applies all rotations here.
+
+    An instance lasts for one membership of the node in its cluster.
 
     Attributes:
-        faults: why this node cannot follow the rotation of a credential, by its label.
+        faults: why this node cannot apply the rotation of a credential, by its label.
     """
 
     def __init__(
-        self, mesh: Mesh, common: CommonFile, *, values: ReplicatedValues, reloader: Reloader
+        self,
+        mesh: Mesh,
+        push_participant: CommonFile,
+        *,
+        values: ReplicatedValues,
+        reloader: Reloader,
     ) -> None:
-        """Follow the rotations whenever `common` has followed the pushes."""
+        """Apply the rotations each time that `push_participant` has checked for pushes."""
         self._mesh = mesh
-        self._common = common
+        self._common = push_participant
         self._values = values
         self._reloader = reloader
         self._rotations: Rotations = ()
         self._followed: object = None
         """The inputs of the last `_follow`, so that the same work is not done again."""
         self._retry_at = -math.inf
+        """The earliest time at which a failed rotation is retried without a request."""
         self._turn = trio.Lock()
         self.faults: dict[str, str] = {}
         self._inquiry = Inquiry(
@@ -223,7 +255,8 @@ class CredentialRotator:
             feature=Feature.ROTATION,
             refusal=lambda: RotationReport(False, LOCKED_DOWN),
         )
-        common.follow_rotations = partial(self._follow, is_asked=False)
+        """Sends a `RotationQuery` to all nodes, and answers theirs with `_report`."""
+        push_participant.follow_rotations = partial(self._follow, is_asked=False)
         mesh.broadcasts.handle(ROTATED, self._receive_rotated)
         mesh.best_effort.watch(opened=self._send_rotations)
 
@@ -233,30 +266,41 @@ class CredentialRotator:
 
     @property
     def _files(self) -> dict[str, CredentialFile]:
-        return {each.label: each for each in self._reloader.credentials.files}
+        """This node's credential files, by their labels."""
+        return {file.label: file for file in self._reloader.credentials.files}
 
     def unfinished(self) -> dict[str, Rotation]:
         """Return the rotations that wait for `--finish`, by the labels of their credentials."""
         latest = filter(None, map(self._latest, self._files.values()))
-        return {each.label: each for each in latest if not each.is_finished}
+        return {rotation.label: rotation for rotation in latest if not rotation.is_finished}
 
     def overdue(self) -> tuple[str, ...]:
-        """Return the credentials whose rotation should have been finished by now."""
+        """Return the labels of the credentials whose rotation should have been finished by now."""
         return tuple(
             label
-            for label, each in self.unfinished().items()
-            if 0 < each.begun_ms < self._values.clock_ms() - OVERDUE_MS
+            for label, rotation in self.unfinished().items()
+            if 0 < rotation.begun_ms < self._values.clock_ms() - OVERDUE_MS
         )
 
     def _latest(self, file: CredentialFile) -> Rotation | None:
-        """Return the last rotation of a credential; its file knows it too, if stores were lost."""
-        digest = file.digest
-        for each in reversed(self._rotations):
-            if each.new == digest or (each.label, each.old) == (file.label, digest):
-                return each._replace(label=file.label)  # A token may have been renamed.
-        return next((Rotation(file.label, *it) for it in file.history if it.new == digest), None)
+        """Return the last rotation of a credential; None if there was none.
 
-    # At the node that is asked -------------------------------------------------------------
+        If the replicated value has been lost, the history next to the file still has the rotation.
+        """
+        digest = file.digest
+        for rotation in reversed(self._rotations):
+            if rotation.new == digest or (rotation.label, rotation.old) == (file.label, digest):
+                return rotation._replace(label=file.label)  # A token may have been renamed.
+        return next(
+            (
+                Rotation(file.label, *replacement)
+                for replacement in file.history
+                if replacement.new == digest
+            ),
+            None,
+        )
+
+    # At the node that receives the command -------------------------------------------------
 
     async def rotate(self, label: str, *, finish: bool) -> RotationView:
         """Begin or finish a rotation. If that was done before, only check that it is in force.
@@ -264,30 +308,35 @@ class CredentialRotator:
         Raises:
             AdminError: nothing has changed, unless the error says so.
         """
-        if older := self._mesh.lacking(Feature.ROTATION):
+        if unsupported := self._mesh.lacking(Feature.ROTATION):
             raise _refused(
-                f"{name}: its release cannot do this; upgrade it first" for name in older
+                f"{name}: its release cannot do this; upgrade it first" for name in unsupported
             )
         try:
             await self._follow()
             file, rotation = await self._next_step(label, finish=finish)
-            if is_new := rotation != self._latest(file):
+            is_new = rotation != self._latest(file)
+            if is_new:
                 await self._try_out(rotation)
                 await self._change(partial(with_rotation, rotation))
         except (ValuesError, StoreError) as error:
             message = f"the nodes cannot agree now ({error}); run this again once they can"
             raise AdminError(409, "no_majority", message) from None
-        reports, faults, away = await self._ask(self._latest(file) or rotation, is_trial=False)
+
+        # The stored rotation wins, in case another node has begun one at the same time.
+        reports, faults, absent = await self._ask(self._latest(file) or rotation, is_trial=False)
         return RotationView(
             file=str(file_for_clients(file)),
             is_repeated=not is_new,
+            # A report is (whether the node shares the credential, its error message).
             applied_by=tuple(name for name in reports if reports[name] == (True, "")),
             own=tuple(name for name in reports if reports[name] == (False, "")),
-            away=away,
+            away=absent,
             failed=faults,
         )
 
     async def _next_step(self, label: str, *, finish: bool) -> tuple[CredentialFile, Rotation]:
+        """Return the credential's file, and its rotation as it will be after the command."""
         if (file := self._files.get(label)) is None:
             known = ", ".join(self._files) or "none"
             message = f"this node's configuration has no {label}; its credentials are: {known}"
@@ -303,6 +352,7 @@ class CredentialRotator:
         return file, latest._replace(is_finished=finish)
 
     async def _try_out(self, rotation: Rotation) -> None:
+        """Have all members do a dry run of `rotation`; raise `AdminError` if one of them fails."""
         _, faults, _ = await self._ask(rotation, is_trial=True)
         if faults:
             raise _refused(f"{name}: {fault}" for name, fault in faults.items())
@@ -310,43 +360,56 @@ class CredentialRotator:
     async def _ask(
         self, rotation: Rotation, *, is_trial: bool
     ) -> tuple[dict[NodeName, RotationReport], dict[str, str], tuple[NodeName, ...]]:
-        """Return the reports, the faults of live members, and the members that are away."""
-        if keys := self._mesh.keys:  # A thief who learnt the new digest could forge a predecessor.
+        """Send a query about `rotation` to all nodes.
+
+        Returns:
+            (the reports, the errors of live members, the members that are not live and so have not
+                answered).
+        """
+        # During a lockdown, a thief who learnt the new digest could forge a predecessor.
+        if keys := self._mesh.keys:
             keys.refuse_in_lockdown()
         query = RotationQuery(rotation, is_trial)
         reports, missing, _ = await self._inquiry.ask(query, timeout_s=ANSWER_S_MAX)
         live = {member.name for member in self._mesh.proxies() if member.is_live}
-        faults = {str(name): each.fault for name, each in reports.items() if each.fault}
+        faults = {str(name): report.fault for name, report in reports.items() if report.fault}
         faults |= {name: why for name, why in missing.items() if name in live}
         return reports, faults, tuple(name for name in missing if name not in live)
 
     async def _change(self, step: Callable[[Rotations], Rotations]) -> None:
-        def change(present: Value | None) -> tuple[Value | None, Rotations]:
+        """Apply `step` to the replicated list of rotations, and keep the result in `_rotations`."""
+
+        def apply_step(stored: Value | None) -> tuple[Value | None, Rotations]:
+            """Return (the value to store, the rotations in it)."""
             if self._values.is_alone:
                 raise NoMajorityError("this node is cut off from the majority")
             try:
-                before = () if present is None else _VALUE.unpack(present.data)
+                before = () if stored is None else _VALUE.unpack(stored.data)
             except ValueError:
                 before = ()
             after = step(before)
             if after == before:
-                return present, after
-            return Value(repacked(after, present.data if present and before else b""), 0), after
+                return stored, after
+            return Value(repacked(after, stored.data if stored and before else b""), 0), after
 
-        self._rotations = await self._values.change(KEY, change)
+        self._rotations = await self._values.change(KEY, apply_step)
 
     # At every node -------------------------------------------------------------------------
 
     def _send_rotations(self, peer: NodeName) -> None:
         if self._rotations:
-            self._mesh.best_effort.post(ROTATED, tuple(it.old for it in self._rotations), to=peer)
+            self._mesh.best_effort.post(
+                ROTATED, tuple(rotation.old for rotation in self._rotations), to=peer
+            )
 
     def _receive_rotated(self, sender: NodeName, replaced: tuple[bytes, ...]) -> None:
-        if any({each.digest, each.earlier}.intersection(replaced) for each in self._files.values()):
+        """Catch up if this node still accepts a credential that a peer knows to be replaced."""
+        if any({file.digest, file.earlier}.intersection(replaced) for file in self._files.values()):
             self._common.may_have_missed_rotation = True
             self._common.wake()
 
     async def _report(self, query: RotationQuery) -> RotationReport:
+        """Answer a query, after applying the rotations that are already stored."""
         try:
             with errors_as_faults():
                 await self._follow()
@@ -359,99 +422,123 @@ class CredentialRotator:
         fault = self.faults.get(rotation.label, "")
         if file is None or file.digest not in (rotation.old, rotation.new):
             return RotationReport(False, fault)
-        if is_trial and (not fault or file.digest == rotation.new):  # Finishing may end the fault.
+        # Finishing a rotation may cure an earlier error, so it is tried despite that error.
+        if is_trial and (not fault or file.digest == rotation.new):
             async with self._turn:
                 planned = with_rotation(rotation, self._rotations)
                 fault = await self._apply(rotation.label, planned, is_trial=True)
         return RotationReport(True, fault)
 
     async def _follow(self, *, is_asked: bool = True) -> None:
-        """Read the value, and bring the files and the credentials in force up to date.
+        """Read the stored rotations, and bring the files and the credentials in force up to date.
+
+        Args:
+            is_asked: an operator's command has caused the call, so failed rotations are retried
+                without waiting for `_retry_at`.
 
         Raises:
-            ValuesError, StoreError: the value cannot be read now.
+            ValuesError, StoreError: the replicated value cannot be read now.
         """
         async with self._turn:
             if self._files:
-                await self._change(lambda rotations: rotations)
-            state = self._rotations, self._reloader.credentials.files, self._reloader.loaded_at
+                await self._change(lambda rotations: rotations)  # This only reads them.
+            inputs = self._rotations, self._reloader.credentials.files, self._reloader.loaded_at
             may_retry = is_asked or trio.current_time() >= self._retry_at
-            if state == self._followed and not (self.faults and may_retry):
+            if inputs == self._followed and not (self.faults and may_retry):
                 return
-            faults = {label: await self._apply(label, state[0]) for label in self._files}
+
+            faults = {label: await self._apply(label, inputs[0]) for label in self._files}
             for label, fault in faults.items():
                 if fault and fault != self.faults.get(label):
                     log.error("cannot apply a rotated credential", credential=label, reason=fault)
             self.faults = {label: fault for label, fault in faults.items() if fault}
-            self._followed = None if self._is_locked_down else state
+            # Nothing is applied during a lockdown, so the work has to be done again afterwards.
+            self._followed = None if self._is_locked_down else inputs
 
     @property
     def _is_locked_down(self) -> bool:
-        """Whether a thief's rotation could overwrite what `keys rotate --stolen` is writing."""
+        """Whether stolen secrets are being replaced.
+
+        A thief's rotation could then overwrite what `keys rotate --stolen` is writing.
+        """
         return self._mesh.keys is not None and self._mesh.keys.is_locked_down
 
     async def _apply(self, label: str, rotations: Rotations, *, is_trial: bool = False) -> str:
-        """Apply the rotations of one credential; return why that has failed, if it has."""
+        """Apply the rotations of one credential; return an error message, or "" on success."""
         settings = self._reloader.settings
         file = self._files.get(label)
+        # The CA is checked even without rotations, as a push may have brought another one.
         if file is None or self._is_locked_down or not (rotations or label == CA):
             return ""
         if file in self._reloader.credentials.refused and not can_restore(file, rotations):
-            return why_refused(file) if is_trial else ""  # It has a finding of its own.
+            # Outside a dry run, `meshlb status` already reports the revoked credential.
+            return why_refused(file) if is_trial else ""
         write = partial(write_rotated, self._common.file.path, settings, is_trial=is_trial)
         try:
             with errors_as_faults():
-                after = await in_own_thread(write, file, rotations)
-            # A failed attempt may have changed `file` without reaching the Redis port.
-            if (after != file or label in self.faults) and not is_trial:
-                if not await self._reloader.use_files(settings, {file.path: after.content}):
+                rotated_file = await in_own_thread(write, file, rotations)
+            # Reload after an earlier error too: that attempt may have changed `file` without
+            # reaching the Redis port.
+            if (rotated_file != file or label in self.faults) and not is_trial:
+                if not await self._reloader.use_files(settings, {file.path: rotated_file.content}):
                     return "the node is being reloaded, upgraded or stopped; try again"
-                log.info("credential rotated", credential=label, overlap=bool(after.earlier))
+                log.info("credential rotated", credential=label, overlap=bool(rotated_file.earlier))
                 self._common.broadcast_token()
         except ConfigError as error:
-            if isinstance(error, PartlyAppliedError):  # The applied part wakes `_follow` at once.
+            # The applied part wakes `_follow` immediately, which must not retry without a pause.
+            if isinstance(error, PartlyAppliedError):
                 self._retry_at = trio.current_time() + AGAIN_S
             return "; ".join(error.faults)[:FAULT_CHARACTERS_MAX]
         return ""
 
 
 def write_rotated(
-    config: Path, settings: Settings, file: CredentialFile, rotations: Rotations, *, is_trial: bool
+    config_path: Path,
+    settings: Settings,
+    file: CredentialFile,
+    rotations: Rotations,
+    *,
+    is_trial: bool,
 ) -> CredentialFile:
     """Apply `rotations` to the credential `file` on disk, and return the resulting credential.
 
-    If the right credentials are in force, this only updates the history and `ca.pem`, if it can:
-    a push may have brought another CA.
+    If the right credentials are already in force, this only updates the history and `ca.pem`, since
+    a push may have brought another CA, and a failure is ignored. With `is_trial`, no file is
+    replaced.
 
     Raises:
         ConfigError: the files cannot be written, or the node could not use them.
     """
-    is_due = True  # A failure is raised only if the credentials have to change.
+    credentials_must_change = True
     try:
-        after, coming = rotated(file, rotations)
-        if after == file and file.label != CA:
+        rotated_file, next_ca = rotated(file, rotations)
+        if rotated_file == file and file.label != CA:
             return file
-        is_due = (after.content, after.earlier) != (file.content, file.earlier) or bool(coming)
-        if why := why_irreplaceable(config, settings, file):
-            raise ValueError(why)
+        credentials_must_change = (rotated_file.content, rotated_file.earlier) != (
+            file.content,
+            file.earlier,
+        ) or bool(next_ca)
+        if obstacle := why_irreplaceable(config_path, settings, file):
+            raise ValueError(obstacle)
         recover(file.path)  # A crash may have left the old CA in `ca.pem`.
-        if files := changed_files(file, after, coming):
-            if digest_of(read_content(file.path)) not in (file.digest, after.digest):
+        if files := changed_files(file, rotated_file, next_ca):
+            if digest_of(read_content(file.path)) not in (file.digest, rotated_file.digest):
                 raise ValueError(
                     f"{file.path} was edited, but is not in force: undo that, or send the node a"
                     " SIGHUP"
                 )
-            check_push(settings, settings, config, files)
-            NodeSecrets.read(with_contents(settings, {file.path: after.content}))
-            with drafts(file.path, files) as made:
+            check_push(settings, settings, config_path, files)
+            # Check that the node could load the new credential.
+            NodeSecrets.read(with_contents(settings, {file.path: rotated_file.content}))
+            with drafts(file.path, files) as written_drafts:
                 if not is_trial:
-                    made.commit()
-        return after
+                    written_drafts.commit()
+        return rotated_file
     except OSError as error:
         fault = why_not_written(Path(error.filename or file.path).parent, error)
     except ValueError as error:
         fault = str(error)
-    if is_due:
+    if credentials_must_change:
         raise ConfigError([fault])
     return file
 

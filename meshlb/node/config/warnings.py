@@ -1,9 +1,9 @@
-"""Log warnings about a valid configuration: odd settings, and certificates that expire.
+"""Logs warnings about a valid configuration: odd settings, and certificates that expire.
 
 An expired certificate, or a rule that no request reaches, does not stop a node from serving.
-Certificates are judged as they were read, even if their files have changed since, because that is
-what clients and peers are shown. `meshlb check` prints the same warnings; `meshlb.config` finds
-them.
+Certificates are checked as they were loaded, even if their files have changed since, because that
+is what clients and peers are shown. `meshlb check` prints the same warnings; the checks themselves
+are in `meshlb.config`.
 """
 
 from collections.abc import Callable, Iterable
@@ -34,35 +34,46 @@ TOKENS_EVERY_S: Final = 10.0
 
 
 class CertificateDates:
-    """The expiry dates of loaded certificates and tokens; see `config.certificates.register`."""
+    """Holds the expiry dates of loaded certificates and tokens, and logs warnings about them.
+
+    The files are read by `config.certificates.register`. Each `Fact` from there is either the
+    `Lifetime` of a certificate that this node presents, or a `TrustFact` about a CA, a revocation
+    list, a token or another party's certificate.
+    """
 
     def __init__(
         self,
         settings: Settings,
-        acquired: Callable[[], Iterable[Fact]] = tuple,
+        dynamic_dates: Callable[[], Iterable[Fact]] = tuple,
         before: "CertificateDates | None" = None,
     ) -> None:
-        """Read the files; one that cannot be read is left out.
+        """Read the files that the settings name; one that cannot be read is left out.
 
         Args:
-            acquired: returns the dates of what the settings do not name.
-            before: the dates before a reload, which show what has been renewed.
+            dynamic_dates: returns the dates of certificates from Kubernetes, ACME and backends.
+            before: the dates before a reload, which show which certificates have been renewed.
         """
         cluster = settings.cluster
         self._members = None if cluster is None or cluster.tls is None else cluster.tls.cert
+        """The path of the certificate that this node presents to other members, if any."""
         files = files_of(settings)
-        self._acquired = acquired
-        self._tokens = [each for each in files if each.content is Content.TOKEN]
-        facts = read_facts(settings, (each for each in files if each not in self._tokens))
-        earlier = {each.path: each for each in before.of_files} if before else {}
+        self._acquired = dynamic_dates
+        self._tokens = [file for file in files if file.content is Content.TOKEN]
+        facts = read_facts(settings, (file for file in files if file not in self._tokens))
+        previous_by_path = (
+            {lifetime.path: lifetime for lifetime in before.of_files} if before else {}
+        )
+        # A certificate counts as regularly renewed once its expiry date has been seen to move
+        # later.
         self.of_files: list[Lifetime] = [
-            replace(each, is_renewed=old.is_renewed or old.ends < each.ends)
-            for each in facts
-            if isinstance(each, Lifetime)
-            for old in [earlier.get(each.path, each)]
+            replace(lifetime, is_renewed=previous.is_renewed or previous.ends < lifetime.ends)
+            for lifetime in facts
+            if isinstance(lifetime, Lifetime)
+            for previous in [previous_by_path.get(lifetime.path, lifetime)]
         ]
-        self._trust = [each for each in facts if not isinstance(each, Lifetime)]
+        self._trust = [fact for fact in facts if not isinstance(fact, Lifetime)]
         self._logged_at: dict[str, datetime] = {}
+        """When each warning was last logged, by its text."""
         self.read_tokens()
 
     @property
@@ -71,17 +82,18 @@ class CertificateDates:
         return bool(self._tokens)
 
     def read_tokens(self) -> None:
-        """Read the tokens again, as their users do; call it in a thread."""
+        """Read the token files again, as the code that uses the tokens does. This blocks."""
         self._of_tokens = [fact for file in self._tokens for fact in file.read()]
 
     @property
     def lifetimes(self) -> tuple[Lifetime, ...]:
         """The validity periods of configured certificates, and of Ingress ones checked so far."""
-        return (*self.of_files, *(each for each in self._acquired() if isinstance(each, Lifetime)))
+        return (*self.of_files, *(fact for fact in self._acquired() if isinstance(fact, Lifetime)))
 
     def _other_facts(self) -> list[TrustFact]:
+        """Return the facts about CAs, revocation lists, tokens and other parties' certificates."""
         current = (*self._acquired(), *self._of_tokens)
-        return [*self._trust, *(each for each in current if not isinstance(each, Lifetime))]
+        return [*self._trust, *(fact for fact in current if not isinstance(fact, Lifetime))]
 
     def of_trust(self, now: datetime) -> list[TrustWarning]:
         """Return the warnings about CAs, revocation lists, tokens and certificates of backends."""
@@ -90,12 +102,14 @@ class CertificateDates:
     @property
     def ends(self) -> dict[str, float]:
         """When each certificate expires, in seconds of the wall clock, by its path."""
-        return {str(each.path): each.ends.timestamp() for each in self.lifetimes}
+        return {str(lifetime.path): lifetime.ends.timestamp() for lifetime in self.lifetimes}
 
     def warn(self, now: datetime) -> None:
-        """Log each certificate that clients or peers reject, or soon will."""
+        """Log each certificate, CA, revocation list or token that is unusable, or soon will be."""
         self._logged_at = {
-            line: at for line, at in self._logged_at.items() if now < at + AGAIN_AFTER
+            line: logged_at
+            for line, logged_at in self._logged_at.items()
+            if now < logged_at + AGAIN_AFTER
         }
         for fact in self._other_facts():
             line = str(next(trust_warnings([fact], now), ""))
@@ -105,11 +119,12 @@ class CertificateDates:
                 log.warning("a token or a certificate has expired or expires soon", warning=line)
             else:
                 log.warning("a CA or a revocation list is unusable or expires soon", warning=line)
-        for each in self.lifetimes:
-            warning = each.warning(now)
+
+        for lifetime in self.lifetimes:
+            warning = lifetime.warning(now)
             if warning is None or not self._is_due(warning, now):
                 continue
-            if each.path == self._members and each.fault(now) is not None:
+            if lifetime.path == self._members and lifetime.fault(now) is not None:
                 log.error("other members refuse this node's certificate", fault=warning)
             else:
                 log.warning(
@@ -118,6 +133,7 @@ class CertificateDates:
                 )
 
     def _is_due(self, warning: str, now: datetime) -> bool:
+        """Return whether to log `warning` now, and if so, record that it is logged."""
         logged_at = self._logged_at.get(warning)
         if logged_at is not None and logged_at <= now < logged_at + AGAIN_AFTER:
             return False
@@ -125,25 +141,25 @@ class CertificateDates:
         return True
 
     def next_check_s(self, now: datetime) -> float:
-        """The seconds until the next `warn`: when a certificate expires, or `CHECK_EVERY_S`."""
+        """Return the seconds until the next certificate expires, at most `CHECK_EVERY_S`."""
         # A certificate is still valid in its last second.
-        left_s = [(each.ends - now).total_seconds() + 1 for each in self.lifetimes]
-        return min([CHECK_EVERY_S, *(one_s for one_s in left_s if one_s > 0)])
+        remaining_s = [(lifetime.ends - now).total_seconds() + 1 for lifetime in self.lifetimes]
+        return min([CHECK_EVERY_S, *(seconds for seconds in remaining_s if seconds > 0)])
 
 
-async def watch_dates(in_use: Callable[[], CertificateDates]) -> None:
-    """Log warnings about certificates until cancelled; a reload may change which are `in_use`."""
+async def watch_dates(current_dates: Callable[[], CertificateDates]) -> None:
+    """Log warnings about certificates until cancelled; a reload may change `current_dates()`."""
 
-    async def follow_tokens() -> None:
+    async def reread_tokens() -> None:
         while True:
-            await alarms.until(lambda: in_use().has_tokens, TOKENS_EVERY_S)
-            await in_own_thread(in_use().read_tokens)
+            await alarms.until(lambda: current_dates().has_tokens, TOKENS_EVERY_S)
+            await in_own_thread(current_dates().read_tokens)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(follow_tokens)
+        nursery.start_soon(reread_tokens)
         while True:
-            in_use().warn(utc_now())
-            await trio.sleep(in_use().next_check_s(utc_now()))
+            current_dates().warn(utc_now())
+            await trio.sleep(current_dates().next_check_s(utc_now()))
 
 
 def advise(settings: Settings) -> None:

@@ -1,12 +1,19 @@
-"""Finds out whether clients still reach this node although a probe of the way to it fails.
+"""Estimates whether clients still reach this node, although a probe of the path to it fails.
 
 A firewall may drop pings, or close a port only to the other members. So a failed check of a port,
-the gateway or the clients' network costs nothing while clients are served that way, and decides if
-none are. Clients that do not get through leave no trace, and a monitor may still get through. So
+the gateway or the clients' network causes no failover while clients are still served that way. But
+clients that do not get through leave no trace, and a monitoring system may still get through. So
 the new connections of each listener are also compared with those just before the fault.
 
-A move cuts the open connections, so they count too. They prove less than new ones, because most
-firewalls keep established connections: they excuse a probe only if new ones have not dropped.
+Suppose a listener accepted 20 connections a second, and only 2 since the other members find its
+port closed. Then `percent_missing` is 90, and `demand` lets the floating addresses move.
+
+Moving an address cuts its open connections, so these count too. They prove less than new ones,
+because most firewalls keep established connections: they outweigh a failed probe only if new
+connections have not dropped.
+
+A round is one call of `update`, about once a second. The subject of a failing check is what was
+checked: `port N in NETWORK`, a network, or `IPv4` or `IPv6` for the gateway.
 
 Spec: protocol/spec/fitness.md, F15.
 """
@@ -27,70 +34,82 @@ from meshlb.outcomes import REDIS_PORT
 from meshlb.records import dataclass
 
 INBOUND_CHECKS: Final = frozenset({Check.CLIENT_PORT, Check.CLIENT_NETWORK, Check.GATEWAY})
+"""The checks of the path on which clients reach this node."""
 
 MANY_PERCENT: Final = 25
 """The share of a node's new clients that must fail to justify a failover."""
 
 ROUNDS_MAX: Final = 10
+"""How many of the latest rounds are evaluated."""
 BURST_ROUNDS: Final = 3
-"""The last `ROUNDS_MAX` rounds are judged. Clients that all come within `BURST_ROUNDS` are not."""
+"""Clients that all come within this many rounds are a mere burst, which justifies no failover."""
 
 HISTORY_ROUNDS: Final = 60
-"""How long arrivals are remembered. A fault that is older does not explain why they fall."""
-
-MONITORS_MAX: Final = 2
-MONITOR_EVERY_S: Final = 10.0
-"""Up to `MONITORS_MAX` connections, and a new one every `MONITOR_EVERY_S`, may be mere monitoring.
+"""For how many rounds new connections are remembered. An older fault does not explain a drop in
+them.
 """
 
+MONITORS_MAX: Final = 2
+"""The most connections that are assumed to be those of a monitoring system, and not of users."""
+MONITOR_EVERY_S: Final = 10.0
+"""The interval at which a monitoring system is assumed to open a new connection."""
+
 OPEN_MAX: Final = 40
-"""The most that open connections weigh against the new clients of `ROUNDS_MAX` rounds. That
-outweighs a monitor that asks every second."""
+"""The greatest weight of open connections, as a number of new clients in `ROUNDS_MAX` rounds. That
+outweighs a monitoring system that sends a request every second.
+"""
 
 VISITS: Final = 5
+"""How many rounds with new clients are remembered for each listener. If clients are rare, they
+count as staying away once none has come for as long as these last arrivals took.
+"""
 VISITS_ROUNDS_MAX: Final = 600
-"""Rare clients stay away if none has come for as long as the last `VISITS` took. If these took
-more than `VISITS_ROUNDS_MAX`, the port is quiet anyway."""
+"""If the last `VISITS` arrivals took more rounds than this, the port is considered quiet anyway."""
 
 NOTICED_S: Final = 10.0
+"""How long a fault may have existed before a check noticed it."""
 SILENT_S: Final = 10.0
+"""How long an active connection must have sent nothing at all to count as hanging."""
 OPENING_SEGMENTS: Final = 5
-"""A connection has fallen silent with a fault if it last sent data at most `NOTICED_S` before that
-was noticed, is not heard for `SILENT_S`, and had sent more than a handshake and a request."""
+"""The most data segments of a handshake and a request; a connection with more has been active."""
 
 LATE_ROUNDS: Final = 2
-"""The rounds after a fault in which workers may still report earlier clients."""
+"""The rounds after the start of a fault in which workers may still report earlier clients."""
 
 
 @dataclass(slots=True)
 class _Fault:
-    """What is known of a subject since it began to fail."""
+    """What is known about one subject, such as a port, since its check began to fail."""
 
     rounds: int = 0
+    """For how many rounds the check has been failing."""
     connections_max: int = 0
-    """The most connections that its port has had."""
+    """The most connections that the failing port has had since then."""
 
 
 class ClientArrivals:
-    """The recent new connections of each listener and of the Redis port."""
+    """Counts the recent new connections of each listener and of the Redis port."""
 
     def __init__(
         self,
         serving: Serving,
         redis: RedisService,
         gateways: GatewaySensor,
-        lan: ClientNetwork,
+        client_network: ClientNetwork,
         sample: Callable[[Collection[int]], Sequence[TcpActivity]],
     ) -> None:
-        """`sample` returns connections to some ports at this node's floating addresses."""
+        """Store the sources; `sample` lists connections to ports at the floating addresses."""
         self._sample = sample
         self._serving = serving
         self._redis = redis
         self._gateways = gateways
-        self._lan = lan
+        self._lan = client_network
         self._accepted = Counter[str]()
+        """The connections that each listener had accepted in total, at the last round."""
         self._rounds = deque[Counter[str]](maxlen=HISTORY_ROUNDS)
+        """The new connections of each listener in each recent round, the latest last."""
         self._faults: dict[str, _Fault] = {}
+        """The current faults of `INBOUND_CHECKS`, by subject."""
         self._round = 0
         self._visits: dict[str, list[int]] = {}
         """The numbers of the last `VISITS` rounds in which each listener has had a new client."""
@@ -98,26 +117,33 @@ class ClientArrivals:
 
     def update(self, failing_checks: Sequence[Diagnosis]) -> None:
         """Count another round, in which this node has these `failing_checks`."""
-        before = self._accepted
+        previous_totals = self._accepted
         self._accepted = Counter({REDIS_PORT: self._redis.remote_clients})
         for listener in self._serving.plane.listeners:
-            listener.clients.sum_up()
+            listener.clients.sum_up()  # Flush pending counts to the counters.
         for name in self._serving.plane.addresses:
-            self._accepted[name] = sum(it.accepted for it in self._serving.listener_counters(name))
-        self._rounds.append(self._accepted - before)
-        failing = {each.subject for each in failing_checks if each.check in INBOUND_CHECKS}
+            self._accepted[name] = sum(
+                counters.accepted for counters in self._serving.listener_counters(name)
+            )
+        self._rounds.append(self._accepted - previous_totals)
+
+        failing = {
+            diagnosis.subject for diagnosis in failing_checks if diagnosis.check in INBOUND_CHECKS
+        }
         self._faults = {subject: self._fault(subject) for subject in failing}
         for fault in self._faults.values():
             fault.rounds += 1
+
         self._round += 1
         self._visits = {name: self._visits.get(name, []) for name in self._accepted}
-        for name in self._rounds[-1]:
+        for name in self._rounds[-1]:  # The listeners that have had a new client.
             self._visits[name] = [*self._visits[name], self._round][-VISITS:]
 
     def _fault(self, subject: str) -> _Fault:
         return self._faults.get(subject) or _Fault()
 
     def _connections(self, names: Collection[str]) -> Sequence[TcpActivity]:
+        """Return a sample of the open connections to these listeners."""
         return self._sample({port for name, port in self._tcp_ports().items() if name in names})
 
     def has_new_client(self, listener: str) -> bool:
@@ -125,66 +151,100 @@ class ClientArrivals:
         return self._round > LATE_ROUNDS and self._rounds[-1][listener] > 0
 
     def would_cut_many(self) -> bool:
-        """Return whether a move would cut more connections of listeners than monitors have."""
+        """Return whether a failover would cut more connections than monitoring accounts for."""
         return len(self._connections(self._serving.plane.addresses)) > MONITORS_MAX
 
     def _tcp_ports(self) -> dict[str, int]:
+        """Return the port of each listener that uses TCP, and the Redis port, by name."""
         plane = self._serving.plane
-        udp = {each.name for each in plane.settings.listeners if each.protocol == "udp"}
-        ports = {name: at.port for name, at in plane.addresses.items() if name not in udp}
+        udp_listeners = {
+            listener.name for listener in plane.settings.listeners if listener.protocol == "udp"
+        }
+        ports = {
+            name: address.port
+            for name, address in plane.addresses.items()
+            if name not in udp_listeners
+        }
         return ports | ({REDIS_PORT: self._redis.address.port} if self._redis.address else {})
 
     def percent_missing(self, failing_check: Diagnosis) -> int:
         """Estimate the percentage of new clients that `failing_check` keeps away; 0 if few."""
         subject = failing_check.subject
-        silent = self._lan.without_pings
-        listeners = self._serving.counters().proxy.listeners  # These outlast upgrades.
-        used = {name for name in self._accepted if name in listeners and listeners[name].accepted}
-        redis = {REDIS_PORT} if self._redis.remote_clients else set()
+        tcp_probe_results = self._lan.without_pings
+        listeners = self._serving.counters().proxy.listeners  # These counters outlast upgrades.
+        used_listeners = {
+            name for name in self._accepted if name in listeners and listeners[name].accepted
+        }
+        used_redis_port = {REDIS_PORT} if self._redis.remote_clients else set()
+
         if failing_check.check is Check.CLIENT_NETWORK:
-            if subject not in silent:
+            if subject not in tcp_probe_results:
                 return 100  # Clients arrive, but large packets get lost.
-            if silent[subject]:  # Unlike a client, a member is known to be on that network.
-                return 0 if any(silent[subject]) else 100
-            is_served = self._still_serves(subject, used, self._connections(used | redis))
-            return self._percent_away(subject, used or redis, if_quiet=0 if is_served else 100)
+            # No pings pass. TCP probes between members are the best evidence, since a member is
+            # known to be on that network, unlike a client.
+            if tcp_probe_results[subject]:
+                return 0 if any(tcp_probe_results[subject]) else 100
+            is_served = self._still_serves(
+                subject, used_listeners, self._connections(used_listeners | used_redis_port)
+            )
+            return self._percent_away(
+                subject, used_listeners or used_redis_port, if_quiet=0 if is_served else 100
+            )
+
         if failing_check.check is Check.GATEWAY:
-            if subject in self._gateways.silent and any(map(any, silent.values())):
-                return 0  # This machine drops all pings.
-            return self._percent_without_gateway(subject, used or redis)
+            if subject in self._gateways.silent and any(map(any, tcp_probe_results.values())):
+                return 0  # Pings to members fail too, but TCP passes: this machine drops all pings.
+            return self._percent_without_gateway(subject, used_listeners or used_redis_port)
+
+        # The failing check is that of a port.
         names = self._listeners_at(subject)
-        if used and names.isdisjoint(used | redis):
-            return 0
-        # Redis clients rarely connect. Other ports may show that only the probes are filtered.
-        is_filtered = REDIS_PORT in names and not all(
-            self._percent_away(each, self._listeners_at(each)) for each in self._faults
+        if used_listeners and names.isdisjoint(used_listeners | used_redis_port):
+            return 0  # Clients have used other ports, but never this one.
+        # Redis clients rarely connect. If another failing port still gets its clients, the firewall
+        # filters only the probes.
+        only_probes_filtered = REDIS_PORT in names and not all(
+            self._percent_away(failing_subject, self._listeners_at(failing_subject))
+            for failing_subject in self._faults
         )
-        return self._percent_at_port(subject, names, is_filtered=is_filtered)
+        return self._percent_at_port(subject, names, is_filtered=only_probes_filtered)
 
     def _percent_at_port(self, subject: str, names: set[str], *, is_filtered: bool) -> int:
-        """Weigh the clients of a port that fails its probe against those that a move would cut."""
+        """Return `percent_missing` for a port, weighed against the clients that a failover cuts.
+
+        Args:
+            names: the listeners at that port.
+            is_filtered: a firewall seems to block only the members' probes.
+        """
         fault = self._fault(subject)
-        own = self._connections(names)
-        fault.connections_max = max(fault.connections_max, len(own))
+        port_connections = self._connections(names)
+        fault.connections_max = max(fault.connections_max, len(port_connections))
         other_listeners = self._serving.plane.addresses.keys() - names
-        others = len(self._connections(other_listeners))
-        kept = 0
-        if not (own or others or self._connections({REDIS_PORT})):
-            is_needed = True  # A move cuts nobody.
-        elif REDIS_PORT in names:  # A single application serves many users.
-            is_needed = fault.connections_max > 0 and self._has_lost_clients(subject, names, own)
-        elif _is_side_port(fault.connections_max, others):
-            # If the others get no new clients, they may be a mere pool of database connections.
+        other_count = len(self._connections(other_listeners))
+
+        # Decide whether the port is worth a failover even if it has hardly had any new clients.
+        open_weight = 0
+        if not (port_connections or other_count or self._connections({REDIS_PORT})):
+            is_worth_failover = True  # A failover cuts nobody.
+        elif REDIS_PORT in names:  # Even one connection counts: an application serves many users.
+            is_worth_failover = fault.connections_max > 0 and self._has_lost_clients(
+                subject, names, port_connections
+            )
+        elif _is_side_port(fault.connections_max, other_count):
+            # If the other listeners get no new clients, their connections may be a mere pool of
+            # database connections.
             quiet_rounds = self._round - max(self._last_visits(other_listeners), default=0)
-            is_needed = quiet_rounds > VISITS_ROUNDS_MAX and self._is_overdue(subject, names)
+            is_worth_failover = quiet_rounds > VISITS_ROUNDS_MAX and self._is_overdue(
+                subject, names
+            )
             if quiet_rounds < ROUNDS_MAX:
-                kept = OPEN_MAX
+                open_weight = OPEN_MAX
         else:
-            had_many = fault.connections_max > (MONITORS_MAX if others else 0)
-            has_lost = had_many and self._has_lost_clients(subject, names, own)
-            is_needed = has_lost or self._is_overdue(subject, names)
-        if_quiet = 100 if is_needed and not is_filtered else 0
-        return self._percent_away(subject, names, if_quiet=if_quiet, kept=kept)
+            had_users = fault.connections_max > (MONITORS_MAX if other_count else 0)
+            has_lost_users = had_users and self._has_lost_clients(subject, names, port_connections)
+            is_worth_failover = has_lost_users or self._is_overdue(subject, names)
+
+        if_quiet = 100 if is_worth_failover and not is_filtered else 0
+        return self._percent_away(subject, names, if_quiet=if_quiet, kept=open_weight)
 
     def _has_lost_clients(
         self, subject: str, names: Collection[str], connections: Sequence[TcpActivity]
@@ -197,99 +257,138 @@ class ClientArrivals:
     def _still_serves(
         self, subject: str, names: Collection[str], connections: Sequence[TcpActivity]
     ) -> bool:
-        """Return whether these connections work, and no new client is overdue."""
+        """Return whether most of these connections work, and new clients have not stopped."""
         rounds = self._fault(subject).rounds
         return _most_work(connections, rounds) and not self._is_overdue(subject, names)
 
     def _last_visits(self, names: Collection[str]) -> list[int]:
+        """Return the numbers of the last `VISITS` rounds in which these listeners had a client."""
         return sorted({number for name in names for number in self._visits.get(name, ())})[-VISITS:]
 
     def _is_reached(self, subject: str, names: Collection[str]) -> bool:
         """Return whether a client has connected to these listeners in spite of the fault."""
-        began = self._round - self._fault(subject).rounds
-        return any(number > began + LATE_ROUNDS for number in self._last_visits(names))
+        fault_began = self._round - self._fault(subject).rounds
+        return any(number > fault_began + LATE_ROUNDS for number in self._last_visits(names))
 
     def _is_overdue(self, subject: str, names: Collection[str]) -> bool:
-        """Return whether the fault has ended a trickle of clients; see `VISITS`."""
-        visits = self._last_visits(names)
-        if len(visits) < VISITS or self._is_reached(subject, names):
+        """Return whether clients, which were rare, have stopped with the fault; see `VISITS`."""
+        arrivals = self._last_visits(names)
+        if len(arrivals) < VISITS or self._is_reached(subject, names):
             return False
-        rounds = self._fault(subject).rounds
-        began = self._round - rounds
-        if began - visits[-1] > visits[-1] - visits[0] + NOTICED_S:
+        fault_rounds = self._fault(subject).rounds
+        fault_began = self._round - fault_rounds
+        if fault_began - arrivals[-1] > arrivals[-1] - arrivals[0] + NOTICED_S:
             return False  # They had stopped coming before the fault.
-        return began - visits[0] <= min(rounds, VISITS_ROUNDS_MAX)
+        # The fault must have lasted for as long as the last arrivals took before it.
+        return fault_began - arrivals[0] <= min(fault_rounds, VISITS_ROUNDS_MAX)
 
     def _listeners_at(self, subject: str) -> set[str]:
+        """Return the listeners at the port of a subject such as `port 443 in 10.0.0.0/24`."""
         return {
             name for name, port in self._tcp_ports().items() if subject.startswith(f"port {port} ")
         }
 
     def _percent_without_gateway(self, subject: str, used: set[str]) -> int:
+        """Return `percent_missing` for a gateway; `used` are the listeners with past clients."""
         ports = {port for name, port in self._tcp_ports().items() if name in used}
-        near, far = self._gateways.count_clients(subject, ports)
-        are_near = near > MONITORS_MAX and 100 * far < MANY_PERCENT * (near + far)
-        if not self._gateways.has_worked(subject):  # A node with clients does not need it then.
-            monitors = MONITORS_MAX + (trio.current_time() - self._began_at) / MONITOR_EVERY_S
-            is_used = sum(self._accepted[name] for name in used) > monitors
-            return (
-                0
-                if is_used or are_near or any(self._serving.backend_counts.connections().values())
-                else 100
+        local_count, remote_count = self._gateways.count_clients(subject, ports)
+        are_most_local = local_count > MONITORS_MAX and 100 * remote_count < MANY_PERCENT * (
+            local_count + remote_count
+        )
+
+        # If the gateway has never worked, a node that has clients evidently does not need it.
+        if not self._gateways.has_worked(subject):
+            monitor_connections = (
+                MONITORS_MAX + (trio.current_time() - self._began_at) / MONITOR_EVERY_S
             )
-        places = self._serving.plane.addresses
-        names = {name for name, at in places.items() if (":" in at.host) == (subject == "IPv6")}
-        is_unneeded = are_near or bool(names and used & places.keys() and not names & used)
+            has_users = sum(self._accepted[name] for name in used) > monitor_connections
+            if (
+                has_users
+                or are_most_local
+                or any(self._serving.backend_counts.connections().values())
+            ):
+                return 0
+            return 100
+
+        # The gateway is not needed if most clients are local, or all use the other IP version.
+        addresses = self._serving.plane.addresses
+        same_version = {
+            name
+            for name, address in addresses.items()
+            if (":" in address.host) == (subject == "IPv6")
+        }
+        is_unneeded = are_most_local or bool(
+            same_version and used & addresses.keys() and not same_version & used
+        )
         if not is_unneeded and subject in self._gateways.silent:  # The router may just drop pings.
             is_unneeded = self._still_serves(subject, used, self._routed(subject, used))
-        return self._percent_away(subject, names & used or used, if_quiet=0 if is_unneeded else 100)
+        return self._percent_away(
+            subject, same_version & used or used, if_quiet=0 if is_unneeded else 100
+        )
 
     def _routed(self, subject: str, names: Collection[str]) -> list[TcpActivity]:
         """Return the connections to these listeners that need the gateway `subject`."""
         networks = self._gateways.local_networks()
         return [
-            each
-            for each in self._connections(names)
-            if f"IPv{each.client.version}" == subject
-            if not any(each.client in network for network in networks)
+            connection
+            for connection in self._connections(names)
+            if f"IPv{connection.client.version}" == subject
+            if not any(connection.client in network for network in networks)
         ]
 
     def _percent_away(
         self, subject: str, names: Collection[str], *, if_quiet: int = 100, kept: int = 0
     ) -> int:
-        """Return the percentage of new clients that stay away from these listeners, if it is high.
+        """Return the percentage of new clients that stay away from these listeners.
 
-        The result is `if_quiet` if none arrive, and hardly any did before the fault. `kept` is the
-        weight of the open connections.
+        The result is 0 if it is below `MANY_PERCENT`.
+
+        Args:
+            if_quiet: the result if no clients arrive, and hardly any did before the fault.
+            kept: the weight of the open connections, which lowers the percentage; see `OPEN_MAX`.
         """
         rounds = [*self._rounds]
-        age = max(1, self._fault(subject).rounds)
-        before, since = rounds[:-age], rounds[-min(age, ROUNDS_MAX) :]
-        arrived = sum(since, Counter[str]())
+        fault_rounds = max(1, self._fault(subject).rounds)
+        rounds_before = rounds[:-fault_rounds]
+        rounds_since = rounds[-min(fault_rounds, ROUNDS_MAX) :]
+        arrived = sum(rounds_since, Counter[str]())
+
         missing = 0
         for name in names:
-            steady = sorted(each[name] for each in before)[:-BURST_ROUNDS]
-            usual = sum(steady) * len(since) // max(1, len(steady))
-            if usual > MONITORS_MAX and 2 * arrived[name] <= usual:  # A smaller fall is chance.
-                missing += usual - arrived[name]
-        if not (clients := missing + sum(arrived[name] for name in names)):
+            # Leave out the busiest rounds, so that a burst does not count as the usual rate.
+            steady_counts = sorted(counts[name] for counts in rounds_before)[:-BURST_ROUNDS]
+            expected = sum(steady_counts) * len(rounds_since) // max(1, len(steady_counts))
+            # A drop by less than half may be chance.
+            if expected > MONITORS_MAX and 2 * arrived[name] <= expected:
+                missing += expected - arrived[name]
+
+        clients = missing + sum(arrived[name] for name in names)
+        if not clients:
             return if_quiet
-        percent = 100 * missing // (clients + kept * len(since) // ROUNDS_MAX)
+        percent = 100 * missing // (clients + kept * len(rounds_since) // ROUNDS_MAX)
         return percent if percent >= MANY_PERCENT else 0
 
 
-def _is_side_port(own: int, others: int) -> bool:
+def _is_side_port(port_count: int, other_count: int) -> bool:
     """Return whether a port has few connections, compared with the other listeners."""
-    has_few = own <= MONITORS_MAX or 100 * own < MANY_PERCENT * (own + others)
-    return has_few and others > MONITORS_MAX
+    has_few = port_count <= MONITORS_MAX or 100 * port_count < MANY_PERCENT * (
+        port_count + other_count
+    )
+    return has_few and other_count > MONITORS_MAX
 
 
 def _most_work(connections: Sequence[TcpActivity], fault_age_s: float) -> bool:
-    """Return whether most connections work. An idle one does until its keepalive probe fails."""
+    """Return whether more than half of the connections still work.
+
+    A connection does not work if a retransmission or a keepalive probe is unanswered, or if it was
+    active until the fault, and has been silent since.
+    """
     working = 0
-    for each in connections:
-        was_active = each.segments > OPENING_SEGMENTS and each.idle_s < fault_age_s + NOTICED_S
-        has_fallen_silent = was_active and each.silent_s >= max(fault_age_s, SILENT_S)
-        if not (each.is_unanswered or has_fallen_silent):
+    for connection in connections:
+        was_active = (
+            connection.segments > OPENING_SEGMENTS and connection.idle_s < fault_age_s + NOTICED_S
+        )
+        has_fallen_silent = was_active and connection.silent_s >= max(fault_age_s, SILENT_S)
+        if not (connection.is_unanswered or has_fallen_silent):
             working += 1
     return 2 * working > len(connections)

@@ -1,7 +1,7 @@
-"""Finds delay, loss and a wrong MTU on the way to the backends, which health checks pass.
+"""Finds delay, loss and a wrong MTU on the path to the backends, which health checks do not notice.
 
 It pings one backend on each of a few networks, so the result depends neither on this node's traffic
-nor on the load of an application. A machine that has never answered promptly is not judged, and
+nor on the load of an application. A machine that has never answered promptly is not evaluated, and
 one that does not answer at all is left to the health checks.
 """
 
@@ -21,7 +21,9 @@ from meshlb.node.serving import Serving
 from meshlb.upstream.backend import probe_targets
 
 HOSTS_MAX: Final = 4
-"""How many machines this node pings, one per network, and how many more that others reach badly."""
+"""How many machines this node chooses to ping, one for each network. It pings up to as many again
+that other members reach badly.
+"""
 
 CANDIDATES_MAX: Final = 64
 """How many backends are considered for pings, so that thousands of pools cost nothing."""
@@ -33,6 +35,7 @@ _CHECKS: Final = {
     PathState.LOSSY: Check.BACKEND_NETWORK_POOR,
     PathState.SLOW: Check.BACKEND_NETWORK_POOR,
 }
+"""The check that fails for each bad state of a path. Silence is left to the health checks."""
 
 
 class BackendNetwork:
@@ -46,48 +49,52 @@ class BackendNetwork:
         self._choose_at = trio.current_time()
 
     def update(self) -> list[str]:
-        """Return the machines to ping."""
+        """Return the IP addresses to ping, choosing them again every `CHOOSE_EVERY_S`."""
         if trio.current_time() >= self._choose_at and self._serving.accepting:
             self._choose_at = trio.current_time() + CHOOSE_EVERY_S
             self._hosts = self._choose()
         pings = self._pings
+        # Drop a machine whose path is bad and has never been good.
         self._hosts = [ip for ip in self._hosts if ip in pings.worked or not pings.state(ip).is_bad]
         return self._hosts
 
     def _choose(self) -> list[str]:
+        """Return the IP address of one backend in each of a few networks."""
         by_network: dict[object, str] = {}
         targets = probe_targets(backend for _, backend in self._serving.backends())
-        for _, each in zip(range(CANDIDATES_MAX), targets, strict=False):
-            # Skip host names, Unix sockets and other zones; `sockaddr[1]` is a path or (IP, port).
+        for _, target in zip(range(CANDIDATES_MAX), targets, strict=False):
+            # Skip host names, Unix sockets and backends in other zones (`precedence[1]`).
+            # `sockaddr[1]` is a path, or (IP address, port).
             if (
-                each.sockaddr is None
-                or isinstance(each.sockaddr[1], str)
-                or each.configured_backend.precedence[1]
+                target.sockaddr is None
+                or isinstance(target.sockaddr[1], str)
+                or target.configured_backend.precedence[1]
             ):
                 continue
-            ip = each.sockaddr[1][0]
-            if not is_loopback(ip) and (each.healthy or self._pings.state(ip) in _CHECKS):
+            ip = target.sockaddr[1][0]
+            if not is_loopback(ip) and (target.healthy or self._pings.state(ip) in _CHECKS):
                 by_network.setdefault(network_of(ip), ip)
         return [*by_network.values()][:HOSTS_MAX]
 
     def failing_elsewhere(self) -> list[str]:
-        """Return the machines that other members reach badly."""
+        """Return the IP addresses of the backend machines that other members reach badly."""
         ips = {
             ip for check in _CHECKS.values() for ip in self._mesh.fitness.failing_elsewhere(check)
         }
         return sorted(filter(is_ip, ips))[:HOSTS_MAX]
 
     def readings(self) -> Iterator[Reading]:
-        """Yield the paths that have become bad, and good ones that other members report as bad."""
+        """Yield failing readings for bad paths, and passing ones for paths that fail elsewhere."""
         for ip in {*self._hosts, *self.failing_elsewhere()}:
             state = self._pings.state(ip)
             if state in _CHECKS and ip in self._hosts and ip in self._pings.worked:
                 yield Reading(self._mesh.name, _CHECKS[state], ip, detail=state.value)
-            for check in {*_CHECKS.values()} if state is PathState.GOOD else ():
-                if ip in self._mesh.fitness.failing_elsewhere(check):
-                    yield Reading(self._mesh.name, check, ip, is_failing=False)
+            if state is PathState.GOOD:
+                for check in {*_CHECKS.values()}:
+                    if ip in self._mesh.fitness.failing_elsewhere(check):
+                        yield Reading(self._mesh.name, check, ip, is_failing=False)
 
 
 def network_of(ip: str) -> object:
-    """Return the network whose machines are assumed to be reached in the same way."""
+    """Return the /24 or /64 around `ip`, whose machines are assumed to share one path."""
     return ip_network((ip, 64 if ":" in ip else 24), strict=False)

@@ -1,11 +1,14 @@
 """Finds out whether this node is well connected to the networks of the floating addresses.
 
-The members ping each other at their own addresses there, whichever network the cluster uses. A
-path between two members is bad only if both ends say so: then it is not a dead
-machine, nor a firewall that drops pings. A node whose paths are all bad asks the gateway, or else
-other neighbours, which end is at fault. The members also probe each other's TCP ports, which a
-firewall may have closed. If a port is closed in both directions, the gateway again shows at which
-end. A port that has never answered is *unopened*: its firewall rule may have been forgotten.
+The members ping each other at their own addresses there, whichever network the cluster uses. Each
+pings a few partners: its nearest members in the ring of names. A path between two members is bad
+only if both ends say so: then the cause is neither a dead machine, nor a firewall that drops pings.
+A node whose paths are all bad pings the gateway, or else other neighbours, to learn which end is at
+fault.
+
+The members also probe each other's TCP ports, which a firewall may have closed. If a port is closed
+in both directions, the gateway again shows at which end. A port that has never answered is reported
+separately, as its firewall rule may have been forgotten; see `unopened_ports`.
 
 Spec: protocol/spec/addresses.md, A17 and A18.
 """
@@ -46,9 +49,10 @@ PORTS_EVERY_S: Final = 2.0
 
 
 class NetworkEnd(NamedTuple):
-    """A member's report on one network."""
+    """What one member reports about one network of clients."""
 
     ip: str
+    """The member's own address in that network."""
     bad_lines: dict[NodeName, bool]
     """The members that answer its pings badly, each with whether it has ever answered well."""
     ports: tuple[int, ...]
@@ -63,7 +67,7 @@ NETWORKS: Final = Topic("address-networks", dict[str, NetworkEnd], in_lockdown=T
 
 
 class ClientNetwork:
-    """The sensor of the clients' networks."""
+    """Checks the paths and ports on the clients' networks, together with the other members."""
 
     def __init__(
         self,
@@ -75,27 +79,38 @@ class ClientNetwork:
         """Listen to the other members; `listeners` returns where this node accepts TCP clients."""
         self._listeners = listeners
         self._is_open: dict[Address, bool] = {}
+        """The result of the last probe of each port of a partner."""
         self._cleared: set[tuple[str, int]] = set()
-        """The networks and ports at which no member answers this node, but the gateway does."""
+        """The (network, port) at which no partner answers but the gateway does, so that the fault
+        is not at this end.
+        """
         self._mesh = mesh
         self._floating = floating
         self._pings = pings
         self._told: dict[str, NetworkEnd] = {}
+        """This node's latest report, by network."""
         self._neighbours: dict[str, Sequence[str]] = {}
-        """The further machines that are pinged, on networks whose paths are all bad."""
+        """The gateways or other neighbours that are pinged, on networks whose paths are all bad."""
         self.without_pings: dict[str, list[bool]] = {}
-        """The networks on which no pings pass, with the results of port probes, both ways."""
+        """For each network on which no pings pass: whether each TCP probe there, from or to this
+        node, has succeeded.
+        """
         self._reports = Reports[Mapping[str, NetworkEnd]](
             mesh, NETWORKS, self._receive, Until.GONE | Until.DISCONNECTED, greet=self._post
         )
 
-    def _receive(self, sender: NodeName, ends: Mapping[str, NetworkEnd]) -> None:
-        if len(ends) > NETWORKS_MAX:
+    def _receive(self, sender: NodeName, reports: Mapping[str, NetworkEnd]) -> None:
+        if len(reports) > NETWORKS_MAX:
             raise ValueError("the report lists too many networks")
-        if not all(0 < port < 1 << 16 for end in ends.values() for port in end.ports):
+        if not all(0 < port < 1 << 16 for report in reports.values() for port in report.ports):
             raise ValueError("a port is out of range")
+        # Normalise the addresses; an invalid one raises `ValueError`.
         self._reports.keep(
-            sender, {n: e._replace(ip=str(ip_address(e.ip))) for n, e in ends.items()}
+            sender,
+            {
+                network: received._replace(ip=str(ip_address(received.ip)))
+                for network, received in reports.items()
+            },
         )
 
     def _post(self, peer: NodeName | None = None) -> None:
@@ -103,106 +118,140 @@ class ClientNetwork:
             self._mesh.best_effort.post(NETWORKS, self._told, to=peer)
 
     def _own(self) -> dict[str, InterfaceAddress]:
+        """Return this machine's own address in each network that is measured."""
         return dict(sorted(self._floating.networks.items())[:NETWORKS_MAX])
 
-    def _partners(self, network: str, own: InterfaceAddress) -> dict[NodeName, NetworkEnd]:
-        ends = {name: r[network] for name, r in self._reports.latest().items() if network in r}
-        ring = sorted(ends, key=lambda name: (name < self._mesh.name, name))
+    def _partners(self, network: str, own_address: InterfaceAddress) -> dict[NodeName, NetworkEnd]:
+        """Return the reports of the members that this node probes in `network`."""
+        reports = {
+            name: by_network[network]
+            for name, by_network in self._reports.latest().items()
+            if network in by_network
+        }
+        # Order the members as a ring that starts after this node, and take both of its ends.
+        ring = sorted(reports, key=lambda name: (name < self._mesh.name, name))
         nearest = ring[: PARTNERS_MAX // 2] + ring[-PARTNERS_MAX // 2 :]
-        return {n: ends[n] for n in nearest if ip_address(ends[n].ip) in own.address.network}
+        return {
+            partner: reports[partner]
+            for partner in nearest
+            if ip_address(reports[partner].ip) in own_address.address.network
+        }
 
     async def probe_ports(self) -> None:
         """Probe the listeners of the other members, until cancelled."""
         while self._floating.addresses:
             await trio.sleep(PORTS_EVERY_S)
-            found = dict[Address, bool]()
-            cleared = set[tuple[str, int]]()
+            results = dict[Address, bool]()
+            exonerated = set[tuple[str, int]]()
             async with trio.open_nursery() as nursery:
-                for network, own in self._own().items():
-                    for end in self._partners(network, own).values():
-                        for port in end.ports[:PORTS_MAX]:
-                            nursery.start_soon(self._probe, Address(end.ip, port), found)
-                    for port in self._told[network].ports if network in self._told else ():
-                        nursery.start_soon(self._ask_gateway, network, own, port, cleared)
-            self._is_open = found
-            self._cleared = cleared
+                for network, own_address in self._own().items():
+                    for report in self._partners(network, own_address).values():
+                        for port in report.ports[:PORTS_MAX]:
+                            nursery.start_soon(self._probe, Address(report.ip, port), results)
+                    own_ports = self._told[network].ports if network in self._told else ()
+                    for port in own_ports:
+                        nursery.start_soon(
+                            self._ask_gateway, network, own_address, port, exonerated
+                        )
+            self._is_open = results
+            self._cleared = exonerated
 
     async def _ask_gateway(
-        self, network: str, own: InterfaceAddress, port: int, cleared: set[tuple[str, int]]
+        self,
+        network: str,
+        own_address: InterfaceAddress,
+        port: int,
+        exonerated: set[tuple[str, int]],
     ) -> None:
-        ends = [*self._partners(network, own).values()]
-        if not ends or not all(
-            (self._mesh.name, port, False) in end.probed
-            and self._is_open.get(Address(end.ip, port)) is False
-            and self._has_answered(end, port)
-            for end in ends
+        """Add a port to `exonerated` if it is closed both ways, but not at this node's end."""
+        reports = [*self._partners(network, own_address).values()]
+        # Go on only if each partner finds this node's port closed, and this node finds that the
+        # partner's port, which once answered, is closed too.
+        if not reports or not all(
+            (self._mesh.name, port, False) in report.probed
+            and self._is_open.get(Address(report.ip, port)) is False
+            and self._has_answered(report, port)
+            for report in reports
         ):
             return
-        answers = partial(is_port_open, port=port, timeout_s=PORTS_EVERY_S / 2, if_refused=True)
-        for gateway in self._floating.others_at(own, only_gateway=True)[:1]:
-            # If both refuse, that may come from this machine's own firewall.
-            if await answers(gateway) and await answers(ends[0].ip) is False:
-                cleared.add((network, port))
+        responds = partial(is_port_open, port=port, timeout_s=PORTS_EVERY_S / 2, if_refused=True)
+        for gateway in self._floating.others_at(own_address, only_gateway=True)[:1]:
+            # The gateway must accept or refuse, and the partner stay silent. If both refuse, that
+            # may come from this machine's own firewall.
+            if await responds(gateway) and await responds(reports[0].ip) is False:
+                exonerated.add((network, port))
 
-    async def _probe(self, place: Address, found: dict[Address, bool]) -> None:
-        is_open = await is_port_open(place.host, place.port, timeout_s=PORTS_EVERY_S / 2)
+    async def _probe(self, address: Address, results: dict[Address, bool]) -> None:
+        """Probe a partner's port, and put the result into `results` unless it is inconclusive."""
+        is_open = await is_port_open(address.host, address.port, timeout_s=PORTS_EVERY_S / 2)
         if is_open:
-            self._pings.note_working(str(place))
-        # A firewall that closes a port often drops pings too, so a silent path is no excuse.
-        is_path_poor = self._pings.state(place.host) in (PathState.LOSSY, PathState.SLOW)
+            self._pings.note_working(str(address))
+        # On a lossy or slow path, a probe proves nothing. A silent path is no such excuse, because
+        # a firewall that closes a port often drops pings too.
+        is_path_poor = self._pings.state(address.host) in (PathState.LOSSY, PathState.SLOW)
         if is_open is not None and not is_path_poor:
-            found[place] = is_open
+            results[address] = is_open
 
-    def _has_answered(self, end: NetworkEnd, port: int) -> bool:
-        return str(Address(end.ip, port)) in self._pings.worked
+    def _has_answered(self, report: NetworkEnd, port: int) -> bool:
+        """Return whether a member's port has ever answered this node."""
+        return str(Address(report.ip, port)) in self._pings.worked
 
     def _probe_results(
-        self, ends: Mapping[NodeName, NetworkEnd]
+        self, reports: Mapping[NodeName, NetworkEnd]
     ) -> tuple[list[tuple[NodeName, int, bool]], list[tuple[NodeName, int]]]:
         """Return the last results for these members, as `probed` and `unopened` of a report."""
         probed = []
         unopened = []
-        for name, end in ends.items():
-            for port in end.ports[:PORTS_MAX]:
-                is_open = self._is_open.get(Address(end.ip, port))
+        for name, report in reports.items():
+            for port in report.ports[:PORTS_MAX]:
+                is_open = self._is_open.get(Address(report.ip, port))
                 if is_open is None:
                     continue
-                if is_open or self._has_answered(end, port):
+                if is_open or self._has_answered(report, port):
                     probed.append((name, port, is_open))
                 else:
                     unopened.append((name, port))
         return probed, unopened
 
     def unopened_ports(self) -> Iterator[tuple[str, int]]:
-        """Yield each (network, port) that answers at another member, and has never done so here."""
+        """Yield each (network, port) that answers at another member, and never has at this node."""
         me = self._mesh.name
-        for network, own in self._own().items():
-            if (told := self._told.get(network)) is None:
+        for network, own_address in self._own().items():
+            if (own_report := self._told.get(network)) is None:
                 continue
-            ends = [told, *self._partners(network, own).values()]
-            probed = [each for end in ends for each in end.probed]
+            reports = [own_report, *self._partners(network, own_address).values()]
+            probed = [result for report in reports for result in report.probed]
             answered_here = {port for name, port, _ in probed if name == me}
             only_elsewhere = {port for _, port, is_open in probed if is_open} - answered_here
-            for port in told.ports:
-                if port in only_elsewhere and any((me, port) in end.unopened for end in ends):
+            for port in own_report.ports:
+                if port in only_elsewhere and any(
+                    (me, port) in report.unopened for report in reports
+                ):
                     yield network, port
 
-    def _port_readings(self, network: str, ends: Iterable[NetworkEnd]) -> Iterator[Reading]:
+    def _port_readings(self, network: str, reports: Iterable[NetworkEnd]) -> Iterator[Reading]:
+        """Yield the readings for this node's ports, from what its partners have found."""
         me = self._mesh.name
-        seen = {(port, is_open) for end in ends for name, port, is_open in end.probed if name == me}
-        for port in self._told[network].ports if network in self._told else ():
+        results = {
+            (port, is_open)
+            for report in reports
+            for name, port, is_open in report.probed
+            if name == me
+        }
+        own_ports = self._told[network].ports if network in self._told else ()
+        for port in own_ports:
             subject = f"port {port} in {network}"
-            if (port, True) in seen or (network, port) in self._cleared:
+            if (port, True) in results or (network, port) in self._cleared:
                 if subject in self._mesh.fitness.failing_elsewhere(Check.CLIENT_PORT):
                     yield Reading(me, Check.CLIENT_PORT, subject, is_failing=False)
-            elif (port, False) in seen:
+            elif (port, False) in results:
                 yield Reading(me, Check.CLIENT_PORT, subject)
 
     def update(self) -> list[str]:
-        """Report this node's paths if they have changed; return the machines to ping."""
-        told = {}
-        wanted = []
-        before = self._neighbours
+        """Send this node's report if it has changed; return the IP addresses to ping."""
+        own_reports = {}
+        to_ping = []
+        previous_neighbours = self._neighbours
         self._neighbours = {}
         me = self._mesh.name
         pings = self._pings
@@ -210,61 +259,82 @@ class ClientNetwork:
         for network, own in self._own().items():
             if not own.is_connected:
                 continue
-            ends = self._partners(network, own)
-            bad = {n: e.ip in pings.worked for n, e in ends.items() if pings.state(e.ip).is_bad}
-            probed, unopened = self._probe_results(ends)
+            partners = self._partners(network, own)
+            # The partners with a bad path, each with whether that path has ever been good.
+            bad_paths = {
+                partner: report.ip in pings.worked
+                for partner, report in partners.items()
+                if pings.state(report.ip).is_bad
+            }
+            probed, unopened = self._probe_results(partners)
+            # A listener serves this network if it binds the machine's address there, or a wildcard.
             hosts = str(own.address.ip), "0.0.0.0" if own.address.version == 4 else "::", "::"
-            ports = [*dict.fromkeys(each.port for each in self._listeners() if each.host in hosts)]
-            ips = [end.ip for end in ends.values()]
+            ports = [*dict.fromkeys(bind.port for bind in self._listeners() if bind.host in hosts)]
+            peer_ips = [report.ip for report in partners.values()]
+
             # A node that reaches no other machine either cannot tell that a port is closed.
-            gateways = self._floating.others_at(own, only_gateway=True) if bad else ()
-            is_sure = PathState.GOOD in map(
-                pings.state, (*gateways, *ips, *before.get(network, ()))
+            gateways = self._floating.others_at(own, only_gateway=True) if bad_paths else ()
+            reaches_some_machine = PathState.GOOD in map(
+                pings.state, (*gateways, *peer_ips, *previous_neighbours.get(network, ()))
             )
-            sure = tuple(
-                (n, port, is_open)
-                for n, port, is_open in probed
-                if is_open or is_sure or n not in bad
+            reliable_results = tuple(
+                (partner, port, is_open)
+                for partner, port, is_open in probed
+                if is_open or reaches_some_machine or partner not in bad_paths
             )
-            told[network] = NetworkEnd(
-                hosts[0], bad, tuple(ports[:PORTS_MAX]), sure, tuple(unopened)
+            own_reports[network] = NetworkEnd(
+                hosts[0], bad_paths, tuple(ports[:PORTS_MAX]), reliable_results, tuple(unopened)
             )
-            is_cut_off = bad and all(
-                name in bad and me in end.bad_lines and (bad[name] or end.bad_lines[me])
-                for name, end in ends.items()
+
+            # Both ends report each path as bad, and one of them has seen it good. Then ping other
+            # machines, to learn which end is at fault.
+            is_cut_off = bad_paths and all(
+                name in bad_paths
+                and me in report.bad_lines
+                and (bad_paths[name] or report.bad_lines[me])
+                for name, report in partners.items()
             )
             if is_cut_off:
-                found = [ip for ip in self._floating.others_at(own) if ip not in ips]
-                known = dict.fromkeys((*before.get(network, ()), *found))
-                self._neighbours[network] = [*known][:NEIGHBOURS_MAX]
-            if len(bad) == len(ends) and PathState.SILENT in map(pings.state, ips):
-                inbound = (each for end in ends.values() for each in end.probed if each[0] == me)
+                candidates = [ip for ip in self._floating.others_at(own) if ip not in peer_ips]
+                neighbours = dict.fromkeys((*previous_neighbours.get(network, ()), *candidates))
+                self._neighbours[network] = [*neighbours][:NEIGHBOURS_MAX]
+
+            if len(bad_paths) == len(partners) and PathState.SILENT in map(pings.state, peer_ips):
+                # The partners' probes of this node; a row is (member, port, is open).
+                inbound = (
+                    row for report in partners.values() for row in report.probed if row[0] == me
+                )
                 self.without_pings[network] = [is_open for _, _, is_open in (*probed, *inbound)]
-            wanted += [*ips, *self._neighbours.get(network, ())]
-        if told != self._told:
-            self._told = told
+            to_ping += [*peer_ips, *self._neighbours.get(network, ())]
+        if own_reports != self._told:
+            self._told = own_reports
             self._post()
-        return wanted
+        return to_ping
 
     def readings(self) -> Iterator[Reading]:
-        """Yield whether this node has a link on each network, and reaches anybody well there."""
+        """Yield the readings for each network: this node's link, its ports, and its paths."""
         me = self._mesh.name
         state_of = self._pings.state
-        for network, own in self._own().items():
-            if not own.is_connected:
+        for network, own_address in self._own().items():
+            if not own_address.is_connected:
                 with suppress(OSError):  # The interface has been removed since.
-                    name = socket.if_indextoname(own.interface)
+                    name = socket.if_indextoname(own_address.interface)
                     yield Reading(me, Check.CLIENT_LINK, network, detail=f"{name} has no link")
                 continue
-            ends = self._partners(network, own).values()
-            yield from self._port_readings(network, ends)
-            ips = [end.ip for end in ends]
-            states = [*map(state_of, (*ips, *self._neighbours.get(network, ())))]
+            reports = self._partners(network, own_address).values()
+            yield from self._port_readings(network, reports)
+            partner_ips = [report.ip for report in reports]
+            states = [*map(state_of, (*partner_ips, *self._neighbours.get(network, ())))]
             if PathState.GOOD in states:
+                # A passing reading is needed only where another member fails the check.
                 for check in (Check.CLIENT_NETWORK, Check.CLIENT_NETWORK_POOR):
                     if network in self._mesh.fitness.failing_elsewhere(check):
                         yield Reading(me, check, network, is_failing=False)
-            elif ips and network in self._neighbours and all(each.is_bad for each in states):
-                is_poor = not all(each.is_broken for each in states)
+            elif (
+                partner_ips
+                and network in self._neighbours
+                and all(state.is_bad for state in states)
+            ):
+                is_poor = not all(state.is_broken for state in states)
                 check = Check.CLIENT_NETWORK_POOR if is_poor else Check.CLIENT_NETWORK
                 yield Reading(me, check, network, detail=states[0].value)

@@ -1,11 +1,13 @@
 """Finds out whether a fault of this node affects enough clients to justify a failover.
 
 Suppose only this node cannot reach the pool of a statistics page. Moving its floating address would
-cut all connections, which that page is not worth. So for a failing check that `needs_demand`, the
-node gives up duties only once this module has set the reading's `amount`: the percentage of new
-clients that fail by it. It counts their outcomes only while another member passes such a check, so
-a healthy node pays nothing, and no client can make it look sick. `arrivals` estimates the clients
-that do not even reach the node.
+cut all connections, which that page is not worth. So for a failing check whose rule has
+`needs_demand`, the node hands its addresses and its place in DNS answers to others only once this
+module has set the reading's `amount`: the percentage of new clients that fail because of the fault.
+
+The outcomes of clients are counted only while another member passes such a check, so a healthy node
+pays nothing, and no client can make it look sick. `arrivals` estimates the clients that do not even
+reach the node. A round is one call of `update`, about once a second.
 
 Spec: protocol/spec/fitness.md, F15.
 """
@@ -38,32 +40,41 @@ from meshlb.upstream.parent_proxies import parents_of
 from meshlb.upstream.pool import Pool
 
 _REFUSED: Final = labels(Reason.NO_BACKEND, Reason.NO_QUORUM)
-"""The outcomes of clients whose room or session has to stay at a lost backend."""
+"""The outcomes of clients that were refused because their session has to stay at a lost backend."""
 _FAILED: Final = labels(
     *(each for each in Reason if each.blame is Blame.SERVICE),
     *(Reason.STILL_WAITING, Reason.GAVE_UP, Reason.UNANSWERED),
 )
+"""The outcomes of clients that this node has failed to serve."""
 
 _FailingCheck = tuple[Check, str]
-"""A check and its subject."""
+"""A check, and its subject: what was checked, such as the name of a pool."""
 
 _NO_POOL: Final = ""
+"""The service name for clients that need neither a pool nor a parent proxy."""
 _PARENTS_OF: Final = "/"
-"""A *service* is a pool (`app`), the parents of a forward proxy (`/egress`), or `_NO_POOL`."""
+"""The prefix that turns the name of a forward proxy's listener into a service name."""
 
 
 class _Counts(NamedTuple):
-    """The requests, tunnels and flows since the start, by service."""
+    """The numbers of requests, tunnels and UDP flows since the start, by service.
+
+    A service is what a client needs to be served: a pool (`app`), the parent proxies of a forward
+    proxy (`/egress`), or nothing (`_NO_POOL`).
+    """
 
     asked: Counter[str]
+    """All clients that needed the service."""
     failed: Counter[str]
+    """Those with an outcome in `_FAILED`, or that got a sorry server."""
     refused: Counter[str]
+    """Those with an outcome in `_REFUSED`."""
     served: Counter[tuple[str, str]]
-    """By listener and service."""
+    """Those that were served, by (listener, service)."""
 
 
 class Demand:
-    """The share of clients that each failing check of this node keeps from being served."""
+    """Measures the share of clients that fail because of each failing check of this node."""
 
     def __init__(
         self, fitness: Fitness, serving: Serving, gateways: GatewaySensor, arrivals: ClientArrivals
@@ -73,10 +84,15 @@ class Demand:
         self._gateways = gateways
         self._arrivals = arrivals
         self._connected = Counter[str]()
+        """The open connections by service, as last counted."""
         self._rounds = deque[_Counts](maxlen=ROUNDS_MAX + 1)
+        """The totals at the end of each recent round, the latest last."""
         self._percent: dict[_FailingCheck, int] = {}
+        """The percentage of new clients that each failing check affects; 0 if they are few."""
         self._kept: dict[_FailingCheck, int] = {}
-        """The failing checks that have cost this node duties, with their percentages then."""
+        """The failing checks for which this node has handed over clients, with their percentages at
+        that time.
+        """
 
     def weighed(self, reading: Reading) -> Reading:
         """Return `reading`, with the percentage of affected clients as `amount` if it is high."""
@@ -85,40 +101,46 @@ class Demand:
 
     def update(self) -> None:
         """Count the clients of another round, and weigh the failing checks again."""
-        # `it[1:3]` is the check and the subject of a diagnosis.
-        lost = {
-            it[1:3]: it for it in self._fitness.own_failing_checks() if RULES[it.check].needs_demand
+        failing = {
+            diagnosis[1:3]: diagnosis  # The key is (check, subject).
+            for diagnosis in self._fitness.own_failing_checks()
+            if RULES[diagnosis.check].needs_demand
         }
-        if any(check not in INBOUND_CHECKS for check, _ in lost):
+        # Counting is needed only for faults behind this node; `arrivals` covers those before it.
+        if any(check not in INBOUND_CHECKS for check, _ in failing):
             self._rounds.append(self._count())
         else:
             self._rounds.clear()
-        self._percent = dict(self._weigh(lost))
+        self._percent = dict(self._weigh(failing))
+
         # Keep the old percentages: clients that have failed over would be affected if they
         # returned.
         self._kept = {
             failing_check: self._kept[failing_check]
-            for failing_check in lost
+            for failing_check in failing
             if failing_check in self._kept
         }
-        for it in self._fitness.own_reasons():
-            if RULES[it.check].needs_demand and it.amount and not self._never_had(it[1:3]):
-                self._kept[it.check, it.subject] = it.amount
+        for cause in self._fitness.own_reasons():
+            if RULES[cause.check].needs_demand and cause.amount and not self._never_had(cause[1:3]):
+                self._kept[cause.check, cause.subject] = cause.amount
         self._percent |= self._kept
 
     def _count(self) -> _Counts:
+        """Return the current totals of all listeners, and update `_connected`."""
         counts = _Counts(Counter(), Counter(), Counter(), Counter())
         plane = self._serving.plane
         self._connected = Counter()
         for (pool, _), connections in self._serving.backend_counts.connections().items():
             self._connected[pool] += connections
-        parents = {each.name: parents_of(each) for each in plane.settings.listeners}
+
+        parents = {listener.name: parents_of(listener) for listener in plane.settings.listeners}
         for name, counters in self._serving.counters().proxy.listeners.items():
-            if parents.get(name) and all(each.to for each in parents[name]):
-                self._connected[_NO_POOL] += counters.connections  # Most need no parent.
+            # If each parent is only for certain destinations, most connections need no parent.
+            if parents.get(name) and all(parent.to for parent in parents[name]):
+                self._connected[_NO_POOL] += counters.connections
             for row in counters.outcome_rows():
-                is_of_parent = parents.get(name) and row.reason in SUSPICIOUS
-                service = _PARENTS_OF + name if is_of_parent else row.pool
+                is_parent_failure = parents.get(name) and row.reason in SUSPICIOUS
+                service = _PARENTS_OF + name if is_parent_failure else row.pool
                 if service or row.reason == Reason.SERVED.label:
                     counts.asked[service] += row.clients
                 if row.reason in _FAILED or self._is_sorry_server(row.pool, row.backend):
@@ -130,112 +152,169 @@ class Demand:
         return counts
 
     def _is_sorry_server(self, pool: str, name: str) -> bool:
+        """Return whether a backend only shows an error page, and so takes no sessions."""
         backend = self._serving.backend(PoolName(pool), BackendName(name))
         return backend is not None and not backend.is_sticky
 
     def _weigh(
-        self, lost: Mapping[_FailingCheck, Diagnosis]
+        self, failing: Mapping[_FailingCheck, Diagnosis]
     ) -> Iterator[tuple[_FailingCheck, int]]:
-        behind: dict[_FailingCheck, set[str]] = {}
-        for failing_check, diagnosis in lost.items():
+        """Yield (failing check, percentage of affected clients).
+
+        Of the checks that concern backends and parents, only the worst is yielded, with the
+        percentage of all of them together.
+        """
+        services_by_check: dict[_FailingCheck, set[str]] = {}
+        for failing_check, diagnosis in failing.items():
             if diagnosis.check in INBOUND_CHECKS:
                 yield failing_check, self._arrivals.percent_missing(diagnosis)
             elif services := {*self._services_behind(failing_check)}:
-                behind[failing_check] = services
-        if behind and len(self._rounds) > BURST_ROUNDS:
-            yield self._most_needed(behind)
+                services_by_check[failing_check] = services
+        if services_by_check and len(self._rounds) > BURST_ROUNDS:
+            yield self._most_needed(services_by_check)
 
     def _never_had(self, failing_check: _FailingCheck) -> bool:
-        """Return whether this machine may lack a gateway or a local tool on purpose."""
-        (check, subject), plane = failing_check, self._serving.plane
+        """Return whether this machine may lack the failing thing on purpose.
+
+        That applies to a gateway that has never worked. It also applies to a pool of local
+        backends, such as an admin tool, that has never passed a probe, is no listener's default
+        pool, and does not fail at only a minority of the members.
+        """
+        check, subject = failing_check
+        plane = self._serving.plane
         if check is not Check.POOL or (pool := plane.pools.get(PoolName(subject))) is None:
             return check is Check.GATEWAY and not self._gateways.has_worked(subject)
-        has_run = any(map(plane.backend_watch.prober.has_ever_passed, pool.backends.values()))
-        is_main = any(each.pool == subject for each in plane.settings.listeners)
-        return _is_local(pool) and not (has_run or is_main or self._fitness.is_rare(*failing_check))
+        has_ever_passed = any(
+            map(plane.backend_watch.prober.has_ever_passed, pool.backends.values())
+        )
+        is_default_pool = any(listener.pool == subject for listener in plane.settings.listeners)
+        return _is_local(pool) and not (
+            has_ever_passed or is_default_pool or self._fitness.is_rare(*failing_check)
+        )
 
     def _clients(self) -> Counter[str]:
+        """Return, by service, the clients of the recent rounds plus the open connections."""
         return self._rounds[-1].asked - self._rounds[0].asked + self._connected
 
     def _services_behind(self, failing_check: _FailingCheck) -> Iterator[str]:
-        (check, subject), plane = failing_check, self._serving.plane
+        """Yield the services that a failing check affects."""
+        check, subject = failing_check
+        plane = self._serving.plane
         if check is Check.BACKEND_NETWORK:
             network = network_of(subject)
             yield from (name for name, pool in plane.pools.items() if network in _networks(pool))
             return
         if check is Check.BACKEND:
-            yield subject.partition("/")[0]
+            yield subject.partition("/")[0]  # The subject is `POOL/NAME at ADDRESS`.
         if check is Check.POOL:
-            asked = self._clients()
-            pools = (pool for name, pool in plane.pools.items() if name in asked)
-            if self._never_had(failing_check) and (_NO_POOL in asked or any(map(_is_up, pools))):
-                return  # Otherwise anybody could drive clients away, by asking for that tool.
+            clients = self._clients()
+            pools_in_use = (pool for name, pool in plane.pools.items() if name in clients)
+            # The node lacks a local tool on purpose, and serves other clients. If that counted,
+            # anybody could drive those clients away by requesting the tool.
+            if self._never_had(failing_check) and (
+                _NO_POOL in clients or any(map(_is_up, pools_in_use))
+            ):
+                return
             yield subject
         for listener in plane.settings.listeners:
-            if any(subject == str(each.url or each.pool) for each in parents_of(listener)):
+            if any(subject == str(parent.url or parent.pool) for parent in parents_of(listener)):
                 yield _PARENTS_OF + listener.name
 
     def _most_needed(self, behind: dict[_FailingCheck, set[str]]) -> tuple[_FailingCheck, int]:
-        """Return the failing check with most victims, and the percentage that all of them have."""
+        """Return the check that fails most clients, and the percentage that all checks fail.
+
+        The percentage is 0 if it is below `MANY_PERCENT`, or the failures were only a burst.
+        """
         first = self._rounds[0]
         last = self._rounds[-1]
         plane = self._serving.plane
-        victims = {it: _victims({it: behind[it]}, first, last) for it in behind}
-        worst = max(behind, key=lambda it: (victims[it], it[0] is not Check.BACKEND))
-        fronts = {each.name for each in plane.settings.listeners if each.pool in behind[worst]}
-        local = {name for name, pool in plane.pools.items() if _is_local(pool)}
-        down = {name for name, pool in plane.pools.items() if not _is_up(pool)}
-        if worst[0] is not Check.BACKEND and behind[worst] - local:
-            lost = down.union(*(behind[it] for it in behind if it[0] is not Check.BACKEND))
-            serves = _victims(behind, first, last) < (last.asked - first.asked).total()
-            if lost >= {*plane.pools, *self._clients()} and not (
-                serves or self._has_parent_but(behind)
-            ):
-                return worst, 100  # It could serve nobody, so it need not wait for clients.
-            # A report lists only a few of the pools that one network fault has cut off.
-            behind[worst] |= down - local - {*self._fitness.failing_elsewhere(Check.POOL)}
-        # `kept` is the weight of the open connections, against what may be a mere monitor.
-        if self._serves_others(set[str]().union(*behind.values()), fronts):
-            kept = OPEN_MAX
-        elif not fronts or victims[worst] <= MONITORS_MAX:
-            kept = min(self._connected.total(), OPEN_MAX)
-        else:
-            kept = 0
+        failed_clients = {key: _victims({key: behind[key]}, first, last) for key in behind}
+        # In a tie, a single backend comes last.
+        worst = max(behind, key=lambda key: (failed_clients[key], key[0] is not Check.BACKEND))
+        affected_listeners = {
+            listener.name for listener in plane.settings.listeners if listener.pool in behind[worst]
+        }
+        local_pools = {name for name, pool in plane.pools.items() if _is_local(pool)}
+        down_pools = {name for name, pool in plane.pools.items() if not _is_up(pool)}
 
-        def percent(since: _Counts, until: _Counts, rounds: int = 1) -> int:
-            clients = (until.asked - since.asked).total() + kept * rounds / ROUNDS_MAX
+        # The fault concerns more than a single backend, and more than local pools.
+        if worst[0] is not Check.BACKEND and behind[worst] - local_pools:
+            lost_services = down_pools.union(
+                *(behind[key] for key in behind if key[0] is not Check.BACKEND)
+            )
+            serves_some = _victims(behind, first, last) < (last.asked - first.asked).total()
+            if lost_services >= {*plane.pools, *self._clients()} and not (
+                serves_some or self._has_parent_but(behind)
+            ):
+                return worst, 100  # This node could serve nobody, so it need not wait for clients.
+            # A report lists only a few of the pools that one network fault has cut off. So add the
+            # other pools that are down only here.
+            behind[worst] |= (
+                down_pools - local_pools - {*self._fitness.failing_elsewhere(Check.POOL)}
+            )
+
+        # The failing clients may be a mere monitor, so they are weighed against the open
+        # connections that a failover would cut.
+        if self._serves_others(set[str]().union(*behind.values()), affected_listeners):
+            open_weight = OPEN_MAX
+        elif not affected_listeners or failed_clients[worst] <= MONITORS_MAX:
+            open_weight = min(self._connected.total(), OPEN_MAX)
+        else:
+            open_weight = 0
+
+        def percent_failed(since: _Counts, until: _Counts, rounds: int = 1) -> int:
+            clients = (until.asked - since.asked).total() + open_weight * rounds / ROUNDS_MAX
             return int(100 * _victims(behind, since, until) / max(1, clients))
 
-        bad = [n for n, it in enumerate(pairwise(self._rounds)) if percent(*it) >= MANY_PERCENT]
-        is_lasting = bad and bad[-1] - bad[0] >= BURST_ROUNDS
-        overall = percent(first, last, len(self._rounds) - 1)
-        return worst, overall if is_lasting and overall >= MANY_PERCENT else 0
+        bad_rounds = [
+            index
+            for index, pair in enumerate(pairwise(self._rounds))
+            if percent_failed(*pair) >= MANY_PERCENT
+        ]
+        outlasts_burst = bad_rounds and bad_rounds[-1] - bad_rounds[0] >= BURST_ROUNDS
+        overall = percent_failed(first, last, len(self._rounds) - 1)
+        if outlasts_burst and overall >= MANY_PERCENT:
+            return worst, overall
+        return worst, 0
 
-    def _serves_others(self, lost: set[str], fronts: set[str]) -> bool:
+    def _serves_others(self, lost_services: set[str], affected_listeners: set[str]) -> bool:
         """Return whether other services get new requests, and have connections that a move cuts.
 
-        `fronts` are the listeners whose `pool` is lost. If these have most connections, the
-        requests at other listeners may be the monitor's, and are left out.
+        Args:
+            lost_services: the services that the failing checks affect.
+            affected_listeners: the listeners whose default pool is lost. If these have most of the
+                connections, the requests at other listeners may be a monitor's, and are left out.
         """
         listeners = self._serving.counters().proxy.listeners
-        connections = sum(each.connections for each in listeners.values())
-        at_fronts = sum(listeners[name].connections for name in fronts & listeners.keys())
-        counted = fronts if 2 * at_fronts > connections else listeners.keys()
+        connections = sum(counters.connections for counters in listeners.values())
+        affected_connections = sum(
+            listeners[name].connections for name in affected_listeners & listeners.keys()
+        )
+        counted_listeners = (
+            affected_listeners if 2 * affected_connections > connections else listeners.keys()
+        )
         served = self._rounds[-1].served - self._rounds[0].served
-        if not any(name in counted and service not in lost for name, service in served):
+        if not any(
+            name in counted_listeners and service not in lost_services for name, service in served
+        ):
             return False
-        elsewhere = sum(count for service, count in self._connected.items() if service not in lost)
-        return elsewhere > MONITORS_MAX and self._arrivals.would_cut_many()
+        other_connections = sum(
+            count for service, count in self._connected.items() if service not in lost_services
+        )
+        return other_connections > MONITORS_MAX and self._arrivals.would_cut_many()
 
-    def _has_parent_but(self, lost: Collection[_FailingCheck]) -> bool:
+    def _has_parent_but(self, failing: Collection[_FailingCheck]) -> bool:
+        """Return whether some parent proxy is not among the failing checks."""
         listeners = self._serving.plane.settings.listeners
-        urls = (each.url for listener in listeners for each in parents_of(listener) if each.url)
-        return any((Check.PARENT, str(url)) not in lost for url in urls)
+        urls = (
+            parent.url for listener in listeners for parent in parents_of(listener) if parent.url
+        )
+        return any((Check.PARENT, str(url)) not in failing for url in urls)
 
 
 def _victims(behind: Mapping[_FailingCheck, set[str]], since: _Counts, until: _Counts) -> int:
-    """Return how many clients these failing checks have failed between two counts."""
-    found = Counter[str]()
+    """Return how many clients have failed because of these checks, between two counts."""
+    by_service = Counter[str]()
     for (check, _), services in behind.items():
         if check is Check.BACKEND:
             old = since.refused
@@ -246,19 +325,23 @@ def _victims(behind: Mapping[_FailingCheck, set[str]], since: _Counts, until: _C
         else:
             old = since.failed
             new = until.failed
-        found |= Counter({each: new[each] - old[each] for each in services})
-    return found.total()
+        # The union takes the maximum, so a service behind several checks counts only once.
+        by_service |= Counter({service: new[service] - old[service] for service in services})
+    return by_service.total()
 
 
 def _is_up(pool: Pool) -> bool:
-    return any(each.healthy and each.is_sticky for each in pool.backends.values())
+    """Return whether a pool has a healthy backend other than a sorry server."""
+    return any(backend.healthy and backend.is_sticky for backend in pool.backends.values())
 
 
 def _is_local(pool: Pool) -> bool:
+    """Return whether a pool has only backends that the nodes do not share, such as local ones."""
     return bool(pool.backends) and not any(map(is_shared, pool.backends.values()))
 
 
 def _networks(pool: Pool) -> Iterator[object]:
-    for each in probe_targets(pool.backends.values()):
-        if each.sockaddr is not None and not isinstance(each.sockaddr[1], str):
-            yield network_of(each.sockaddr[1][0])
+    """Yield the network of each backend of a pool, except for Unix sockets."""
+    for target in probe_targets(pool.backends.values()):
+        if target.sockaddr is not None and not isinstance(target.sockaddr[1], str):
+            yield network_of(target.sockaddr[1][0])

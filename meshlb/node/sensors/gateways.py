@@ -19,23 +19,32 @@ from meshlb.node.sensors.pings import Pings
 
 
 class GatewaySensor:
-    """The sensor of the default routes; its subjects are `IPv4` and `IPv6`."""
+    """Checks the default routes of this machine.
+
+    The subject of each check, that is, the name under which it is reported, is `IPv4` or `IPv6`.
+    """
 
     def __init__(self, me: NodeName, interfaces: Interfaces, pings: Pings) -> None:
         self._me = me
         self._interfaces = interfaces
         self._pings = pings
         self._faults: dict[str, str] = {}
+        """What is wrong with the default route of each IP version; empty if nothing is."""
         self.silent: set[str] = set()
-        """The subjects whose router has stopped answering pings, but is still a neighbour."""
+        """The IP versions whose router has stopped answering pings, but is still a known neighbour.
+        """
 
     def update(self, hosts: Iterable[str]) -> list[str]:
-        """Look up the routes for answers from the addresses `hosts`; return the routers to ping."""
+        """Look up the default routes for replies from `hosts`; return the routers to ping."""
         routes: dict[str, DefaultRoute | None] = {}
-        self._faults, self.silent = {}, set()
+        self._faults = {}
+        self.silent = set()
         with suppress(OSError):  # The kernel cannot be asked, so nothing is known.
             for ip in map(ip_address, hosts):
-                if not ip.is_loopback and routes.get(subject := f"IPv{ip.version}") is None:
+                if ip.is_loopback:
+                    continue
+                subject = f"IPv{ip.version}"
+                if routes.get(subject) is None:  # One route for each IP version is enough.
                     routes[subject] = self._interfaces.default_route(ip)
             self._faults = {subject: self._fault(subject, routes[subject]) for subject in routes}
         for subject, fault in self._faults.items():
@@ -44,6 +53,7 @@ class GatewaySensor:
         return [route.scoped_gateway for route in routes.values() if route and route.gateway]
 
     def _fault(self, subject: str, route: DefaultRoute | None) -> str:
+        """Return what is wrong with a default route; empty if nothing is. This updates `silent`."""
         if route is None:
             return "it has no default route"
         state = self._pings.state(route.scoped_gateway)
@@ -51,31 +61,39 @@ class GatewaySensor:
         if is_silent and route.gateway not in self._interfaces.neighbours(route.interface):
             return f"no router answers at {route.gateway}"
         if not (state.is_broken and route.scoped_gateway in self._pings.worked):
+            # A router that has never answered pings well may just ignore them.
             return ""
         if is_silent:
             self.silent.add(subject)
         return f"{state} at {route.gateway}"
 
     def has_worked(self, subject: str) -> bool:
-        """Return whether this node has ever had that gateway."""
+        """Return whether this node has ever had a working gateway for that IP version."""
         return subject in self._pings.worked
 
     def count_clients(self, subject: str, ports: Collection[int]) -> tuple[int, int]:
-        """Sample the connections; return the numbers from local networks and from remote ones."""
+        """Sample the connections to `ports`; return (local clients, clients behind a router)."""
         try:
-            own = [each.address for each in self._interfaces.addresses()]
-            ips = [it.ip for it in own if f"IPv{it.version}" == subject and not it.is_loopback]
+            own_addresses = [entry.address for entry in self._interfaces.addresses()]
+            ips = [
+                own_address.ip
+                for own_address in own_addresses
+                if f"IPv{own_address.version}" == subject and not own_address.is_loopback
+            ]
             sample = next(connections_to(ips, ports), frozenset[bytes]())
         except OSError:
             return 0, 0
-        clients = (ip_address(each[len(each) // 2 : -2]) for each in sample)
-        near = sum(any(client in each.network for each in own) for client in clients)
-        return near, len(sample) - near
+        # A sampled connection is packed as local address, local port, client address, client port.
+        clients = (ip_address(packed[len(packed) // 2 : -2]) for packed in sample)
+        local_count = sum(
+            any(client in address.network for address in own_addresses) for client in clients
+        )
+        return local_count, len(sample) - local_count
 
     def local_networks(self) -> list[IPv4Network | IPv6Network]:
         """Return the networks that this machine reaches without a router."""
         try:
-            return [each.address.network for each in self._interfaces.addresses()]
+            return [entry.address.network for entry in self._interfaces.addresses()]
         except OSError:
             return []
 

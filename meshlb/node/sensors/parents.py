@@ -1,7 +1,7 @@
-"""Finds out whether this node reaches the parents of its forward proxies.
+"""Finds out whether this node reaches its parents, the upstream proxies of its forward proxies.
 
 Parents have no health checks. So they are probed once a request has failed there, until they accept
-connections, and while another member cannot reach them. Destinations are not judged, because
+connections, and while another member cannot reach them. Destinations are not checked, because
 clients choose them.
 """
 
@@ -21,22 +21,23 @@ from meshlb.outcomes import Reason, labels
 from meshlb.upstream.parent_proxies import PROBE_S, parents_of
 
 SUSPICIOUS: Final = labels(Reason.PARENT_FAILED, Reason.GAVE_UP, Reason.STILL_WAITING)
-"""The outcomes of clients whose parent may be unreachable."""
+"""The outcomes of requests that suggest an unreachable parent."""
 
 
 class ParentSensor:
-    """The sensor of parent proxies."""
+    """Probes the parent proxies that may be unreachable."""
 
     def __init__(self, mesh: Mesh, serving: Serving) -> None:
         self._mesh = mesh
         self._serving = serving
         self._faults: dict[Address, str] = {}
-        """The result of the latest probe of each parent that is in doubt; empty if it passed."""
+        """The error of the latest probe of each parent that is being probed; empty if it passed."""
         self._due: set[Address] = set()
         self._failures = 0
+        """The total of requests with a `SUSPICIOUS` outcome, as last counted."""
 
     async def run(self) -> None:
-        """Probe the parents that are in doubt, until cancelled."""
+        """Probe the parents that may be unreachable, until cancelled."""
         while True:
             await alarms.until(self._find_due, PROBE_S)
             async with trio.open_nursery() as nursery:
@@ -44,9 +45,12 @@ class ParentSensor:
                     nursery.start_soon(self._probe, address)
 
     def _find_due(self) -> bool:
-        before, self._failures, parents = self._failures, 0, list[Address]()
+        """Choose the parents to probe next; return whether there are any."""
+        previous_failures = self._failures
+        self._failures = 0
+        parents = list[Address]()
         for listener in self._serving.plane.settings.listeners:
-            if urls := [each.url for each in parents_of(listener) if each.url is not None]:
+            if urls := [parent.url for parent in parents_of(listener) if parent.url is not None]:
                 parents += urls
                 self._failures += sum(
                     row.clients
@@ -54,14 +58,20 @@ class ParentSensor:
                     for row in counters.outcome_rows()
                     if row.reason in SUSPICIOUS
                 )
+
         failing_elsewhere = self._mesh.fitness.failing_elsewhere(Check.PARENT)
-        has_failed = self._failures > before
-        # A node without clients has no failures, and an upgrade forgets the earlier ones.
-        has_failed |= Duty.DNS in self._mesh.fitness.given_up(self._mesh.name)
+        probes_all = self._failures > previous_failures
+        # Also probe while this node is left out of DNS answers: without clients it has no failures,
+        # and an upgrade forgets the earlier ones.
+        probes_all |= Duty.DNS in self._mesh.fitness.given_up(self._mesh.name)
         self._due = {
-            a for a in parents if has_failed or self._faults.get(a) or str(a) in failing_elsewhere
+            address
+            for address in parents
+            if probes_all or self._faults.get(address) or str(address) in failing_elsewhere
         }
-        self._faults = {a: fault for a, fault in self._faults.items() if a in self._due}
+        self._faults = {
+            address: fault for address, fault in self._faults.items() if address in self._due
+        }
         return bool(self._due)
 
     async def _probe(self, address: Address) -> None:
@@ -69,7 +79,7 @@ class ParentSensor:
             (await connect_tcp(address, timeout_s=PROBE_S / 2)).close()
             self._faults[address] = ""
         except UpstreamError as error:
-            if error.outcome is not Reason.OVERLOADED:
+            if error.outcome is not Reason.OVERLOADED:  # Overload here is not the parent's fault.
                 self._faults[address] = str(error)
 
     def readings(self) -> Iterator[Reading]:

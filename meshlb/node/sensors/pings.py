@@ -18,10 +18,11 @@ WORKED_MAX: Final = 256
 
 
 class Pings:
-    """The paths that are measured.
+    """Pings machines, and keeps the state of the path to each of them.
 
     Attributes:
-        worked: the machines and ports that have answered well, also in earlier processes.
+        worked: an ordered set of all that has ever worked, also in earlier processes of this
+            node: IP addresses, ports, and the subjects of checks, such as `IPv4`.
     """
 
     def __init__(self, worked: Iterable[str] = ()) -> None:
@@ -34,7 +35,11 @@ class Pings:
         return self._paths[ip][1].state if ip in self._paths else PathState.UNSURE
 
     def tick(self, wanted: Collection[str], failing_elsewhere: Collection[str] = ()) -> None:
-        """End the last round, and begin one to the `wanted` machines."""
+        """Collect the replies of the last round, and ping the `wanted` machines again.
+
+        A path gets a burst of pings if its state is in doubt, or if it is among
+        `failing_elsewhere`, those that other members report as bad.
+        """
         if trio.current_time() < self._sent_at + ANSWER_S_MIN:
             return
         self.keep_only(wanted)
@@ -43,17 +48,17 @@ class Pings:
             if record.has_worked:
                 self.note_working(ip)
         for ip in {*wanted} - self._paths.keys():
-            with suppress(OSError):  # Its state stays unsure.
+            with suppress(OSError):  # Without a socket, the path's state stays `UNSURE`.
                 self._paths[ip] = EchoSocket(ip), EchoRecord(has_worked=ip in self.worked)
         for ip, (sock, record) in self._paths.items():
             sock.send(BURST if record.is_in_doubt or ip in failing_elsewhere else 1)
         self._sent_at = trio.current_time()
 
-    def note_working(self, place: str) -> None:
+    def note_working(self, target: str) -> None:
         """Remember that a machine, or a port of it, has answered well."""
-        keep_newest(self.worked, place, None, WORKED_MAX)
+        keep_newest(self.worked, target, None, WORKED_MAX)
 
     def keep_only(self, wanted: Collection[str]) -> None:
-        """Close the sockets to all other machines."""
+        """Close the sockets to all machines that are not `wanted`."""
         for ip in self._paths.keys() - wanted:
             self._paths.pop(ip)[0].close()

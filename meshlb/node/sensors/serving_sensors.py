@@ -1,9 +1,9 @@
 """Runs the self-checks of a member that serves clients, and watches its file descriptors.
 
-A *sensor* checks one thing that this node needs: its pools, its *parents* (the upstream proxies of
-a forward proxy), its gateways, or the network to clients or backends. Its results are *readings*,
-which `mesh.fitness` collects about once a second and shares with the other members. A reading that
-keeps failing can make this node hand work, such as its floating addresses, to a healthy member;
+Each sensor checks one thing that this node needs: its pools, the parent proxies of a forward proxy,
+its gateways, or the network to clients or backends. It reports each result as a `Reading`, which
+`mesh.fitness` collects about once a second and shares with the other members. A reading that keeps
+failing can make this node hand work, such as its floating addresses, to a healthy member;
 `core.fitness.checks` has the rules.
 
 A failover cuts connections, so some faults cause one only if they affect enough clients. `Demand`
@@ -41,11 +41,11 @@ from meshlb.node.serving import Serving
 ROUND_S: Final = 1.0
 
 SAMPLE_MAX: Final = 100
-"""How many connections are looked at in a round with a fault; they stand for all others."""
+"""How many connections are inspected in a round with a fault; they stand for all others."""
 
 
 class ServingSensors:
-    """The sensors of one membership; they report nothing before `run`."""
+    """All sensors of a node, during one membership; they report nothing before `run`."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class ServingSensors:
         floating: FloatingAddresses,
         pinged: Iterable[str],
     ) -> None:
-        """Continue with the machines that the previous process has `pinged` with success."""
+        """Create the sensors; `pinged` is the `Pings.worked` of the process before an upgrade."""
         self._mesh = mesh
         self._serving = serving
         self._redis = redis
@@ -88,39 +88,50 @@ class ServingSensors:
 
     def _sample_connections(self, ports: Collection[int]) -> list[TcpActivity]:
         """Return some of the connections to these ports that a move of the addresses would cut."""
-        addresses = [ip_address(each) for each in self._floating.addresses]
+        addresses = [ip_address(host) for host in self._floating.addresses]
         try:
             return list(islice(activity_at(addresses, ports), SAMPLE_MAX))
         except OSError:
             return []
 
     def _listeners(self) -> list[Address]:
+        """Return the TCP addresses at which other members should find this node accepting."""
         plane = self._serving.plane
         if not self._serving.accepting or plane.draining:
             return []
-        names = {each.name for each in plane.settings.listeners if each.protocol != "udp"}
-        places = [at for n, at in plane.addresses.items() if n in names and self._has_room(n)]
+        names = {
+            listener.name for listener in plane.settings.listeners if listener.protocol != "udp"
+        }
+        addresses = [
+            address
+            for name, address in plane.addresses.items()
+            if name in names and self._has_room(name)
+        ]
         redis = [self._redis.address] if self._redis.address and self._redis.is_serving else []
-        return redis + sorted(places, key=lambda at: at.port)
+        return redis + sorted(addresses, key=lambda address: address.port)
 
     def _has_room(self, listener: str) -> bool:
         """Return whether a listener is below its limits; a full one would fail the probes."""
         counters = self._serving.listener_counters(listener)
-        return not any(each.full_by_limit or each.full_by_descriptors for each in counters)
+        return not any(
+            process_counters.full_by_limit or process_counters.full_by_descriptors
+            for process_counters in counters
+        )
 
     def _tick(self) -> float:
+        """Run one round of all sensors; return the seconds until the next."""
         self._pools.scan()
         if self._sends_pings:
             # Other members reach these backend machines badly; ping them in bursts, to compare.
             failing_elsewhere = self._backends.failing_elsewhere()
             routers = self._gateways.update(self._client_hosts())
-            wanted = {
+            to_ping = {
                 *self._clients.update(),
                 *self._backends.update(),
                 *routers,
                 *failing_elsewhere,
             }
-            self.pings.tick(wanted, failing_elsewhere)
+            self.pings.tick(to_ping, failing_elsewhere)
             self._arrivals.update(self._mesh.fitness.own_failing_checks())
             self._unopened = unopened_port_readings(
                 self._mesh.name, self._serving, self._clients, self._arrivals, self.pings
@@ -131,9 +142,13 @@ class ServingSensors:
     def _client_hosts(self) -> list[str]:
         """Return the addresses from which this node answers clients."""
         if self._floating.addresses:
-            own = (str(each.address.ip) for each in self._floating.networks.values())
-            return [*own, *self._floating.addresses]
-        return [at.host for at in self._serving.plane.addresses.values() if is_ip(at.host)]
+            own_ips = (str(entry.address.ip) for entry in self._floating.networks.values())
+            return [*own_ips, *self._floating.addresses]
+        return [
+            address.host
+            for address in self._serving.plane.addresses.values()
+            if is_ip(address.host)
+        ]
 
     @property
     def _sends_pings(self) -> bool:
@@ -151,8 +166,9 @@ class ServingSensors:
         serving = self._serving
         if descriptors.next_free() is None:
             return True
+        # All processes have stopped accepting at some listener, and one has used up its reserve.
         return any(
-            sum(each.full_by_descriptors for each in serving.listener_counters(name))
+            sum(counters.full_by_descriptors for counters in serving.listener_counters(name))
             >= serving.accepting_processes
             for name in serving.plane.addresses
         ) and any(map(descriptors.uses_last, serving.pids))

@@ -1,7 +1,8 @@
 """Reports a listener's port whose firewall rule seems to have been forgotten on this machine.
 
-The members' probes cannot tell that from a firewall that admits only clients. So this moves no
-duty, and the first client from another machine ends it. Local clients bypass the firewall.
+Such a port has never answered the members' probes, although it does at another member. The probes
+cannot tell that from a firewall that admits only clients. So the report causes no failover, and the
+first client from another machine ends it. Local clients prove nothing, as they bypass the firewall.
 
 Spec: protocol/spec/addresses.md, A32.
 """
@@ -23,18 +24,25 @@ _OWN_NAME: Final = ip_address("127.0.1.1")
 
 
 def unopened_port_readings(
-    me: NodeName, serving: Serving, lan: ClientNetwork, arrivals: ClientArrivals, pings: Pings
+    node_name: NodeName,
+    serving: Serving,
+    client_network: ClientNetwork,
+    arrivals: ClientArrivals,
+    pings: Pings,
 ) -> list[Reading]:
-    """Return a reading for each such port; `pings` remembers those at which clients arrive."""
+    """Return a failing reading for each port that neither probes nor remote clients have reached.
+
+    Once a remote client has reached a port, that is remembered in `pings`.
+    """
     readings = []
-    for network, port in lan.unopened_ports():
+    for network, port in client_network.unopened_ports():
         subject = f"port {port} in {network}"
         version = ip_network(network).version
         listeners = [
-            each.name
-            for each in serving.plane.settings.listeners
-            if each.protocol != "udp" and each.bind.port == port
-            if ip_address(each.bind.host).version == version
+            listener.name
+            for listener in serving.plane.settings.listeners
+            if listener.protocol != "udp" and listener.bind.port == port
+            if ip_address(listener.bind.host).version == version
         ]
         if not listeners or subject in pings.worked:
             continue
@@ -42,21 +50,23 @@ def unopened_port_readings(
         if has_remote_client(network, port, has_accepted=has_accepted):
             pings.note_working(subject)
         else:
-            readings.append(Reading(me, Check.UNOPENED_PORT, subject))
+            readings.append(Reading(node_name, Check.UNOPENED_PORT, subject))
     return readings
 
 
 def has_remote_client(network: str, port: int, *, has_accepted: bool) -> bool:
-    """Return whether the kernel lists a remote client at this machine's addresses in `network`.
+    """Return whether a client from another machine has reached `port` in `network`.
 
-    A client may leave no trace. So `has_accepted` counts too, unless another client explains it.
+    A remote client that has disconnected may leave no trace in the kernel's tables, whereas a local
+    one does. So if these list no client at all, the result is `has_accepted`: whether a listener at
+    the port has just accepted a connection.
     """
-    inside = ip_network(network)
-    own = {ip for ip in (*local_ips(), _OWN_NAME) if ip.version == inside.version}
+    subnet = ip_network(network)
+    own_ips = {ip for ip in (*local_ips(), _OWN_NAME) if ip.version == subnet.version}
     try:
-        if not recent_clients(own, port):
+        if not recent_clients(own_ips, port):
             return has_accepted
-        clients = recent_clients([ip for ip in own if ip in inside], port)
+        clients = recent_clients([ip for ip in own_ips if ip in subnet], port)
     except OSError:
         return has_accepted
-    return any(ip not in own and not ip.is_loopback for ip in clients)
+    return any(ip not in own_ips and not ip.is_loopback for ip in clients)
