@@ -1,6 +1,6 @@
 """Counts the requests and tunnels that all processes of a node have at each backend.
 
-`backend_usage` exchanges these counts with the other nodes, and sets theirs here.
+`backend_usage` sends these counts to the other nodes, and passes their counts to this module.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -24,7 +24,13 @@ class BackendCounts:
         find_backend: Callable[[PoolName, BackendName], Backend | None],
         counters: Callable[[], WorkerCounters],
     ) -> None:
-        """Store the dependencies; `counters` adds up the counters of all processes."""
+        """Store the dependencies.
+
+        Args:
+            earlier: the processes that still have connections from before an upgrade.
+            backends: yields the backends of all pools.
+            counters: returns the sum of the counters of all processes.
+        """
         self._plane = planes.own
         self._workers = planes.workers
         self._earlier = earlier
@@ -35,42 +41,60 @@ class BackendCounts:
         """Backends that a reload has replaced or removed while they had connections."""
 
     def keep_replaced(self, in_use: Iterable[tuple[BackendId, Backend]]) -> None:
-        """Go on counting the connections of those backends that a reload has just replaced."""
+        """Keep counting the connections of the backends that a reload has just replaced.
+
+        `in_use` are the backends that had connections before the reload.
+        """
         self._replaced += [
-            (name, former) for name, former in in_use if self._find_backend(*name) is not former
+            (backend_id, old_backend)
+            for backend_id, old_backend in in_use
+            if self._find_backend(*backend_id) is not old_backend
         ]
 
     def connections(self) -> dict[BackendId, int]:
         """Return the number of this node's requests and tunnels at each backend."""
-        counts = {name: backend.in_use for name, backend in self._backends()}
-        self._replaced = [(name, former) for name, former in self._replaced if former.connections]
-        for name, former in self._replaced:
-            backend = self._find_backend(*name)
-            # With workers, the scoreboard counts them under the name.
-            if backend and backend.address == former.address and backend.occupancy is None:
-                counts[name] += former.connections
+        counts = {backend_id: backend.in_use for backend_id, backend in self._backends()}
+        self._replaced = [
+            (backend_id, old_backend)
+            for backend_id, old_backend in self._replaced
+            if old_backend.connections
+        ]
+
+        for backend_id, old_backend in self._replaced:
+            backend = self._find_backend(*backend_id)
+            # Add the old connections to the new backend of the same name and address. With workers
+            # that is not needed: `occupancy`, their counter in shared memory, has them already.
+            if backend and backend.address == old_backend.address and backend.occupancy is None:
+                counts[backend_id] += old_backend.connections
         return counts
 
     def is_in_use(self, backend: Backend) -> bool:
         """Return whether any node has a request or a tunnel at `backend`, as far as is known."""
-        name = backend.pool, backend.name
-        return bool(backend.load or self.connections().get(name) or self.tunnels().get(name))
+        backend_id = backend.pool, backend.name
+        return bool(
+            backend.load or self.connections().get(backend_id) or self.tunnels().get(backend_id)
+        )
 
     def tunnels(self) -> dict[BackendId, int]:
         """Return how many of the `connections` are tunnels, for each backend that has any."""
         counts = self._plane.tunnels.counts(self._plane.pools.values())
-        for slot in self._workers.slots:
-            counts.update(slot.counters.tunnels_at)
+        for worker in self._workers.slots:
+            counts.update(worker.counters.tunnels_at)
         for process in self._earlier.all:
             counts.update(process.tunnels)
-        names = (name for name, _ in self._backends()) if counts else ()
-        return {name: count for name in names if (count := counts["/".join(name)])}
+        # The counts are keyed by "pool/backend". Without any tunnels, skip the scan of all pools.
+        backend_ids = (backend_id for backend_id, _ in self._backends()) if counts else ()
+        return {
+            backend_id: count
+            for backend_id in backend_ids
+            if (count := counts["/".join(backend_id)])
+        }
 
-    def set_elsewhere(self, backend: BackendId, connections: int) -> None:
+    def set_elsewhere(self, backend_id: BackendId, connections: int) -> None:
         """Set the number of connections that the other nodes have to a backend."""
-        if (known := self._find_backend(*backend)) is not None:
-            known.elsewhere = connections
-        self._workers.set_elsewhere(backend, connections)
+        if (backend := self._find_backend(*backend_id)) is not None:
+            backend.elsewhere = connections
+        self._workers.set_elsewhere(backend_id, connections)
 
     def limited_connections(self) -> dict[BackendId, int]:
         """Return the same as `connections`, but only for pools with `max_connections`."""
@@ -83,19 +107,25 @@ class BackendCounts:
 
     def waiting(self) -> dict[BackendId, int]:
         """Return how many requests and tunnels of this node are queued for each backend."""
-        limited = [pool for pool in self._plane.pools.values() if pool.settings.max_connections]
-        if limited and (self._workers.size or self._earlier.has_had_any):
+        limited_pools = [
+            pool for pool in self._plane.pools.values() if pool.settings.max_connections
+        ]
+        if limited_pools and (self._workers.size or self._earlier.has_had_any):
             queues = self._counters().proxy.queues
-        else:  # This is asked every second, so it spares the sums of all listeners.
-            queues = {label: each for pool in limited for label, each in pool.queues().items()}
+        else:
+            # No other process has a queue to add. This method runs every second, so it avoids
+            # `_counters`, which also adds up the counters of all listeners.
+            queues = {
+                label: queue for pool in limited_pools for label, queue in pool.queues().items()
+            }
         return {
             (pool.name, name): queues[label].waiting
-            for pool in limited
+            for pool in limited_pools
             for name in pool.backends
             if (label := f"{pool.name}/{name}") in queues
         }
 
-    def set_waiting_elsewhere(self, backend: BackendId, waiting: int) -> None:
+    def set_waiting_elsewhere(self, backend_id: BackendId, waiting: int) -> None:
         """Set how many requests the other nodes have queued for a backend."""
-        if (known := self._find_backend(*backend)) is not None:
-            known.waiting_elsewhere = waiting
+        if (backend := self._find_backend(*backend_id)) is not None:
+            backend.waiting_elsewhere = waiting

@@ -20,19 +20,20 @@ from meshlb.wire.versions import Feature
 
 
 class BackendUsage:
-    """The use of backends at this node and at the others, during one membership.
+    """The use of backends at this node and at the other nodes of its cluster.
 
     Attributes:
-        survey: asks all nodes for fresh numbers.
-        moved_sessions: has all nodes follow the moves of a rebalance.
+        survey: asks all nodes for their current numbers.
+        moved_sessions: makes all nodes close the connections of sessions that a rebalance moves.
     """
 
     def __init__(
         self, mesh: Mesh, serving: Serving, store: LmdbPins, *, is_taking_over: Callable[[], bool]
     ) -> None:
-        """Listen to the other members; `run` tells them this node's numbers.
+        """Start to receive the other members' numbers; `run` sends them those of this node.
 
         Args:
+            store: the stick table's storage, which counts the pins of each backend.
             is_taking_over: returns whether the previous process has yet to hand everything over.
         """
         self._mesh = mesh
@@ -44,8 +45,8 @@ class BackendUsage:
             CONNECTIONS,
             here=serving.backend_counts.connections,
             on_change=serving.backend_counts.set_elsewhere,
-            urgent=serving.backend_counts.limited_connections,
-            reports_none=True,
+            urgent=serving.backend_counts.limited_connections,  # Changes of these are sent sooner.
+            reports_none=True,  # Also report a load of zero, so that `counted` knows of this node.
         )
         self._tunnels = BackendLoads(mesh, TUNNELS, here=serving.backend_counts.tunnels)
         self._waiting = BackendLoads(
@@ -67,56 +68,64 @@ class BackendUsage:
             nursery.start_soon(self.moved_sessions.run)
 
     def everywhere(self) -> dict[BackendId, ClusterLoadView]:
-        """Return the load of the nodes in `counted` on each backend, without asking them."""
+        """Return each backend's load, summed over the last reports of the nodes in `counted`."""
         tunnels_here = self._serving.backend_counts.tunnels()
         waiting_here = self._serving.backend_counts.waiting()
-        found = {}
-        for backend, connections in self._serving.backend_counts.connections().items():
-            connections += self._connections.elsewhere(backend)
-            # The two numbers are taken at slightly different moments.
-            tunnels = tunnels_here.get(backend, 0) + self._tunnels.elsewhere(backend)
+        loads = {}
+        for backend_id, connections in self._serving.backend_counts.connections().items():
+            connections += self._connections.elsewhere(backend_id)
+            # The two numbers are taken at slightly different moments, so there may seem to be more
+            # tunnels than connections.
+            tunnels = tunnels_here.get(backend_id, 0) + self._tunnels.elsewhere(backend_id)
             tunnels = min(tunnels, connections)
-            found[backend] = ClusterLoadView(
+            loads[backend_id] = ClusterLoadView(
                 connections=connections,
                 in_flight=connections - tunnels,
                 tunnels=tunnels,
-                waiting=waiting_here.get(backend, 0) + self._waiting.elsewhere(backend),
+                waiting=waiting_here.get(backend_id, 0) + self._waiting.elsewhere(backend_id),
             )
-        return found
+        return loads
 
     def counted(self) -> CountedNodesView:
         """Return which nodes are in the numbers of `everywhere`, and which are not."""
         mesh = self._mesh
-        older = tuple(self._mesh.lacking(Feature.DRAIN))
-        live = [member.name for member in mesh.proxies() if member.is_live]
+        # A node that lacks this feature does not report a load of zero.
+        outdated_nodes = tuple(self._mesh.lacking(Feature.DRAIN))
+        live_names = [member.name for member in mesh.proxies() if member.is_live]
         missing = {
             name: "it has not reported yet"
-            for name in live
+            for name in live_names
             if name != mesh.name
-            and not self._connections.knows(name, reports_none=name not in older)
+            and not self._connections.knows(name, reports_none=name not in outdated_nodes)
         }
         missing |= unreachable_nodes(mesh)
         return CountedNodesView(
             this=mesh.name,
-            counted=tuple(sorted(name for name in live if name not in missing)),
-            missing={str(name): why for name, why in sorted(missing.items())},
-            older=older,
+            counted=tuple(sorted(name for name in live_names if name not in missing)),
+            missing={str(name): reason for name, reason in sorted(missing.items())},
+            older=outdated_nodes,
         )
 
-    def _here(self, place: BackendId) -> BackendUse:
-        """Return the use of a backend in its pool, and in those that share its sessions."""
-        serving, backend = self._serving, self._serving.backend(*place)
-        pool = serving.plane.pools.get(place[0])
-        places = [(each, place[1]) for each in pool.group] if pool and pool.group else [place]
-        backends = filter(None, (serving.backend(*each) for each in places))
+    def _here(self, backend_id: BackendId) -> BackendUse:
+        """Return this node's use of a backend, in its pool and those that share its sessions."""
+        serving = self._serving
+        backend = self._serving.backend(*backend_id)
+        # A backend's id is (pool name, backend name).
+        pool = serving.plane.pools.get(backend_id[0])
+        if pool and pool.group:
+            group_ids = [(pool_name, backend_id[1]) for pool_name in pool.group]
+        else:
+            group_ids = [backend_id]
+        backends = filter(None, (serving.backend(*each) for each in group_ids))
 
         def total(counts: Mapping[BackendId, int]) -> int:
-            return sum(counts.get(each, 0) for each in places)
+            return sum(counts.get(each, 0) for each in group_ids)
 
         is_upgrading = (
             serving.handover.is_paused
             or self._is_taking_over()
-            or not all(each.pid and each.listeners for each in serving.earlier.all)
+            # The connections of a process from before an upgrade are unknown until it reports.
+            or not all(process.pid and process.listeners for process in serving.earlier.all)
         )
         tunnels = total(serving.backend_counts.tunnels())
         return BackendUse(
@@ -126,6 +135,8 @@ class BackendUsage:
             tunnels=tunnels,
             waiting=total(serving.backend_counts.waiting()),
             pins=total(self._store.counts()),
+            # The reason why this node may have more at the backend than these numbers say.
             doubt="it is being upgraded" if is_upgrading else serving.why_behind,
-            writing=tuple(sorted(serving.rooms.writing_at(places))[:WRITING_MAX]),
+            # The rooms (sessions that many clients share) with writes that await a response.
+            writing=tuple(sorted(serving.rooms.writing_at(group_ids))[:WRITING_MAX]),
         )

@@ -24,12 +24,12 @@ def _quotas(proc: Path, cgroups: Path) -> Iterator[float]:
     """Yield the quota of each cgroup of this process, in cores; groups without one are skipped."""
     for group in own_groups("cpu", proc, cgroups):
         try:
-            if (group / "cpu.max").exists():
+            if (group / "cpu.max").exists():  # Version 2 of cgroups.
                 quota, period = (group / "cpu.max").read_text().split()
             else:
                 quota = (group / "cpu.cfs_quota_us").read_text()
                 period = (group / "cpu.cfs_period_us").read_text()
-            if quota != "max" and int(quota) > 0:
+            if quota != "max" and int(quota) > 0:  # "No limit" is "max", or -1 in version 1.
                 yield int(quota) / int(period)
         except (OSError, ValueError):
             continue  # The root group has no quota.

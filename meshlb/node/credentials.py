@@ -31,16 +31,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class NodeSecrets:
-    """The secrets as they were when the settings in force were read."""
+    """The tokens, password and TLS settings that were read along with the current settings."""
 
     admin_token: str | None = field(default=None, repr=False)
     """The token of the admin API; None if it requires none."""
     redis_password: str | None = field(default=None, repr=False)
     """The password for Redis clients; None if they need none."""
     named_tokens: tuple[AdminToken, ...] = ()
-    """The further tokens of the admin API, and those whose rotation is not finished."""
+    """The admin tokens that have a name, and the old tokens whose rotation is not finished."""
     admin_tls: "AdminTls | None" = field(default=None, repr=False)
-    """The certificate of the admin API, and its demands on clients; None if it has no TLS."""
+    """The admin API's certificate and its checks of client certificates; None if it has no TLS."""
     redis_tls: "RedisTls | None" = field(default=None, repr=False)
     """The TLS settings of the Redis port, if it has any."""
     earlier_password: bytes | None = field(default=None, repr=False)
@@ -48,45 +48,70 @@ class NodeSecrets:
     files: tuple[CredentialFile, ...] = ()
     """The files of the tokens, the password and the CA."""
     refused: tuple[CredentialFile, ...] = ()
-    """The `files` that have a revoked credential. A random one is in force in its place, because
-    without any, everybody would get in."""
+    """The `files` that contain a revoked credential.
+
+    A random credential is in force in its place, because without any, everybody would get in.
+    """
     revoked: frozenset[tuple[str, bytes]] = field(default=frozenset(), repr=False)
     """The kind and the digest of each credential that is known to be revoked."""
 
     @classmethod
     def read(cls, settings: Settings, revoked: frozenset[tuple[str, bytes]] = frozenset()) -> Self:
-        """Read the files that `settings` name.
+        """Read the credential files that `settings` name.
 
-        Credentials that were `revoked` before stay so, even if a tool has deleted their history.
+        Args:
+            revoked: the credentials that were known to be revoked before. They stay revoked, even
+                if
+                a tool has deleted the history of rotations that is stored with each file.
 
         Raises:
             ValueError: a file cannot be read, or contains no token.
         """
-        files = tuple(CredentialFile.read(*each) for each in credential_paths(settings))
+        files = tuple(
+            CredentialFile.read(*label_and_path) for label_and_path in credential_paths(settings)
+        )
+
+        # Replace each revoked credential with a random one, which nobody knows. The files stay as
+        # they are: `with_contents` and `kept_path` make paths that are read from memory.
         revoked |= read_revoked(files)
-        refused = tuple(it for it in files if (it.kind, it.digest) in revoked)
-        random = {it.path: new_credential(it.label, os.urandom(SEED_BYTES)) for it in refused}
-        settings = with_contents(settings, random)
-        texts = {
-            it.label: read_token(kept_path(it.path, random.get(it.path, it.content)))
-            for it in files
-            if it.label != CA
+        refused = tuple(file for file in files if (file.kind, file.digest) in revoked)
+        substitutes = {
+            file.path: new_credential(file.label, os.urandom(SEED_BYTES)) for file in refused
         }
-        earlier = {it.label: it.earlier for it in files if (it.kind, it.earlier) not in revoked}
-        holders = {f"{TOKEN} {it.name}": (it.name, it.role) for it in settings.admin.tokens}
-        named = [AdminToken(*holder, texts[label]) for label, holder in holders.items()]
-        named += [
-            AdminToken(*holder, digest.hex(), is_digest=True)
-            for label, holder in {**holders, TOKEN: ("", AdminRole.EVERYTHING)}.items()
-            if (digest := earlier.get(label))
+        settings = with_contents(settings, substitutes)
+        credentials_by_label = {
+            file.label: read_token(kept_path(file.path, substitutes.get(file.path, file.content)))
+            for file in files
+            if file.label != CA
+        }
+
+        # While a rotation is unfinished, the old credential works too. Only its digest is known.
+        old_digests = {
+            file.label: file.earlier for file in files if (file.kind, file.earlier) not in revoked
+        }
+        names_and_roles = {
+            f"{TOKEN} {token.name}": (token.name, token.role) for token in settings.admin.tokens
+        }
+        named_tokens = [
+            AdminToken(*name_and_role, credentials_by_label[label])
+            for label, name_and_role in names_and_roles.items()
+        ]
+        named_tokens += [
+            AdminToken(*name_and_role, digest.hex(), is_digest=True)
+            # The main token has no name, and may do everything.
+            for label, name_and_role in {
+                **names_and_roles,
+                TOKEN: ("", AdminRole.EVERYTHING),
+            }.items()
+            if (digest := old_digests.get(label))
         ]
         return cls(
-            texts.get(TOKEN),
-            texts.get(PASSWORD),
-            named_tokens=tuple(named),
+            credentials_by_label.get(TOKEN),
+            credentials_by_label.get(PASSWORD),
+            named_tokens=tuple(named_tokens),
             admin_tls=_admin_tls(settings),
             redis_tls=_redis_tls(settings),
-            earlier_password=earlier.get(PASSWORD),
+            earlier_password=old_digests.get(PASSWORD),
             files=files,
             refused=refused,
             revoked=revoked,

@@ -1,6 +1,6 @@
 """Applies `on_unusable_store = "empty"` to the small files of `data_dir`, before they are used.
 
-Each part of a node then finds its file sound or missing.
+Damaged files are renamed, so each part of the node later finds its file either intact or missing.
 """
 
 from collections.abc import Callable, Iterator
@@ -25,18 +25,21 @@ def set_damaged_files_aside(data_dir: Path, cluster: str | None) -> None:
         except DamagedFileError as damage:
             set_file_aside(damage.path, damage.reason)
         except StoreError:
-            continue  # The part that needs the file reports that.
+            continue  # This is not damage. The part that needs the file will report the error.
 
 
 def _loaders(data_dir: Path, cluster: str | None) -> Iterator[Callable[[], object]]:
+    """Yield a function for each file, which reads the file and raises if it is damaged."""
     label = NO_CLUSTER if cluster is None else cluster_label(cluster)
     yield overrides_file(data_dir, label).load
     if cluster is None:
-        yield partial(own_secret, data_dir)
+        yield partial(own_secret, data_dir)  # The secret for cookies of a node without a cluster.
         return
     yield keyring_file(data_dir, label).load
     yield members_file(data_dir, label).load
-    if (data_dir / "pushed").exists():  # A witness has none, and does without this module.
+    # This file names the last pushed configuration that was applied. A witness has no such file,
+    # and so avoids the import.
+    if (data_dir / "pushed").exists():
         from meshlb.node.config.common_file import taken_file
 
         yield taken_file(data_dir, label).load

@@ -1,7 +1,11 @@
-"""Sets damaged pins or values aside before a member starts, once its peers can replace them.
+"""Sets a damaged store aside before a node starts, once its peers can replace the contents.
 
-It runs unless the option `on_unusable_store` is set. No port is bound yet, so to clients and peers
-the node is simply down while it waits. All faults other than damage are left to the start itself.
+A node has two LMDB stores: one for pins (the stick table), and one for the values on which the
+voters agree, such as Redis data. A damaged store is renamed, and the node starts with an empty one.
+
+This check runs unless the option `on_unusable_store` is set. No port is bound yet, so to clients
+and peers the node is simply down while it waits. Errors other than damage are left for the normal
+start to report.
 
 Spec: protocol/storage.md, "Damaged files".
 """
@@ -43,7 +47,9 @@ that `systemctl start` returns; its supervisor starts it again."""
 
 ALL_PEERS_S: Final = 20.0
 """How long a node that has lost only its pins waits for more peers after the first has answered.
-The others may be waiting too, and any further pins that they have are merged later."""
+
+The other peers may be waiting too, and any further pins that they have are merged later.
+"""
 
 ASK_EVERY_S: Final = 2.0
 
@@ -59,14 +65,20 @@ log = structlog.get_logger()
 async def replace_damaged_stores(
     me: NodeName, cluster: ClusterOptions, data_dir: Path, on_wait: Callable[[], None]
 ) -> bool:
-    """Check both stores, and set aside those that are damaged; return False if told to stop.
+    """Check both stores, and set aside those that are damaged.
+
+    Args:
+        on_wait: called before the node begins to wait for its peers.
+
+    Returns:
+        False if SIGTERM or SIGINT has ended the wait, so that the node should not start.
 
     Raises:
         StoreError: a store is damaged, and has to stay; or it belongs to another cluster.
     """
     owner = Owner(cluster.name, me)
     label = cluster_label(cluster.name)
-    folders = {PINS: data_dir, CONTENTS: data_dir / DIRECTORY}
+    folders = {PINS: data_dir, CONTENTS: data_dir / DIRECTORY}  # By name: "pins" and "values".
     damages: dict[str, DamagedStoreError] = {}
 
     def keyring() -> Keyring:
@@ -75,82 +87,93 @@ async def replace_damaged_stores(
             me, cluster.secrets, file=file, wall_ms=wall_ms, theft=cluster.theft
         ).keyring
 
-    for contents, folder in folders.items():
+    for store_name, folder in folders.items():
         try:
             if (folder / DATA).exists() and (folder / DATA).stat().st_size:
-                os.close(lock_directory(folder))
+                os.close(lock_directory(folder))  # Raises if another process is using the store.
+                # `distrusted` makes the store read every page when it is opened.
                 with _extended_start(), distrusted(folder):
-                    if contents == PINS:
+                    if store_name == PINS:
                         LmdbPins(folder, owner=owner, is_durable=True).close()
                     else:
                         LmdbValues(folder, keyring(), owner=owner, is_durable=True).verify()
         except DamagedStoreError as damage:
-            damages[contents] = damage
+            damages[store_name] = damage
         except UnusableStoreError:
             raise
         except (OSError, StoreError):
             if not (reason := _bad_block(folder)):
-                return True
-            check_owner(folder, owner, contents=contents)
-            damages[contents] = damaged(folder, reason, contents=contents)
+                return True  # This is not damage, so the normal start will deal with it.
+            check_owner(folder, owner, contents=store_name)
+            damages[store_name] = damaged(folder, reason, contents=store_name)
     if not damages:
         return True
-    known = [member.address for member in members_file(data_dir, label).peek() or ()]
-    survey = PeerSurvey(me, cluster, keyring(), known)
-    first = next(iter(damages.values()))
+
+    # Refuse to start if the peers cannot replace what would be lost.
+    known_addresses = [member.address for member in members_file(data_dir, label).peek() or ()]
+    survey = PeerSurvey(me, cluster, keyring(), known_addresses)
+    first_damage = next(iter(damages.values()))
     if survey.is_alone:
-        raise first
+        raise first_damage
+    # The file `AHEAD` marks values with writes that no majority has adopted yet.
     if CONTENTS in damages and (folders[CONTENTS] / AHEAD).exists():
         raise DamagedStoreError(
             f"{damages[CONTENTS]}. But they lack the writes that this node has confirmed without a"
             " majority, so deleted sessions may return"
         )
-    _check_room(data_dir, first)
+    _check_room(data_dir, first_damage)
+
     on_wait()
-    if not await _wait_for_peers(me, survey, first, has_values=CONTENTS not in damages):
+    if not await _wait_for_peers(me, survey, first_damage, has_values=CONTENTS not in damages):
         return False
-    for contents, error in damages.items():
-        others = JOURNALS if contents == PINS else (*JOURNALS, KEY_FILE)
-        set_store_aside(folders[contents], error, *others, contents=contents)
+
+    for store_name, error in damages.items():
+        companion_files = JOURNALS if store_name == PINS else (*JOURNALS, KEY_FILE)
+        set_store_aside(folders[store_name], error, *companion_files, contents=store_name)
     return True
 
 
 @contextmanager
 def _extended_start() -> Iterator[None]:
-    """Ask the supervisor for more time if a check takes long."""
+    """Ask the supervisor (systemd) to extend the start timeout if the block takes long."""
 
     def extend() -> None:
         sd_notify.tell_waiting("checking the stores", again_s=CHECK_S_MAX)
 
+    # The check blocks the event loop, so a thread has to send the request.
     timer = threading.Timer(SILENCE_S_MAX / 2, extend)
     with suppress(RuntimeError):  # No thread can be started right now.
         timer.start()
     try:
         yield
     finally:
-        if timer.finished.is_set():
+        if timer.finished.is_set():  # `extend` has run.
             sd_notify.tell_waited()
         timer.cancel()
 
 
 def _bad_block(folder: Path) -> str:
-    """Return which file of a store the disk cannot read; empty if there is none."""
+    """Return the name and the error of a store's file that the disk cannot read; else ""."""
     for name in (DATA, *JOURNALS, KEY_FILE):
         try:
             with (folder / name).open("rb") as file:
                 while file.read(1024 * 1024):
                     pass
         except OSError as error:
+            # File systems report a bad checksum as EBADMSG, and other corruption as EUCLEAN.
             if error.errno in (errno.EIO, errno.EBADMSG, errno.EUCLEAN):
                 return f"{name}: {error.strerror}"
     return ""
 
 
 def _check_room(data_dir: Path, damage: DamagedStoreError) -> None:
-    """Keep a disk that damages one store after another from filling up with them."""
+    """Raise `DamagedStoreError` if the stores set aside earlier take more space than is free.
+
+    This keeps a disk that damages one store after another from filling up with them.
+    """
     with suppress(OSError):
-        kept_bytes = sum(path.stat().st_blocks * 512 for path in stores_set_aside(data_dir))
-        if kept_bytes > shutil.disk_usage(data_dir).free:
+        set_aside_bytes = sum(path.stat().st_blocks * 512 for path in stores_set_aside(data_dir))
+        if set_aside_bytes > shutil.disk_usage(data_dir).free:
             raise DamagedStoreError(
                 f"{damage}. Earlier damaged stores take more room than is free: check the disk,"
                 f" and delete the files *.unusable below {data_dir}"
@@ -160,26 +183,40 @@ def _check_room(data_dir: Path, damage: DamagedStoreError) -> None:
 async def _wait_for_peers(
     me: NodeName, survey: PeerSurvey, damage: DamagedStoreError, *, has_values: bool
 ) -> bool:
-    began_at = lonely_at = trio.current_time()
-    logged = ""
+    """Wait until the peers have all that this node has lost; return False on a stop signal.
+
+    Args:
+        has_values: whether the store of values is intact, so that only pins are lost.
+
+    Raises:
+        DamagedStoreError: the peers may still lack something after `WAIT_S_MAX`.
+    """
+    started_at = trio.current_time()
+    no_answer_at = started_at  # The last time at which no peer answered.
+    logged_reason = ""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         while True:
-            copies, now = await survey.ask(), trio.current_time()
-            lonely_at = lonely_at if copies else now
-            needs_votes = not has_values or now < lonely_at + ALL_PEERS_S
-            if not (reason := why_incomplete(me, copies, needs_votes=needs_votes)):
+            peer_copies = await survey.ask()
+            now = trio.current_time()
+            if not peer_copies:
+                no_answer_at = now
+            # With `needs_votes`, every majority of the voters must include a peer with a complete
+            # copy. Without it, one such peer is enough.
+            needs_votes = not has_values or now < no_answer_at + ALL_PEERS_S
+            if not (reason := why_incomplete(me, peer_copies, needs_votes=needs_votes)):
                 sd_notify.tell_waited()
                 return True
-            if now > began_at + WAIT_S_MAX:
+            if now > started_at + WAIT_S_MAX:
                 raise DamagedStoreError(f"{damage}. But some may be lost, because {reason}")
-            if reason != logged:
-                logged = reason
+            if reason != logged_reason:
+                logged_reason = reason
                 log.error(
                     "a store is damaged: waiting until the other nodes can replace it",
                     reason=reason,
                     damage=str(damage),
                 )
             sd_notify.tell_waiting(f"a store is damaged, and {reason}", again_s=3 * SILENCE_S_MAX)
+            # Sleep until the next round, unless a signal arrives.
             with trio.move_on_after(ASK_EVERY_S):
                 await anext(signals)
                 return False

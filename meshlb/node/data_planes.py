@@ -1,6 +1,7 @@
 """Sends a message to all data planes of a node: that of this process, and those of its workers.
 
-A `Notice` has no reply, whereas the completion of a `Command` is awaited; see `workers.control`.
+A data plane is the part of a process that proxies traffic. A `Notice` has no reply, whereas the
+completion of a `Command` is awaited; see `workers.control`.
 """
 
 from meshlb.proxy.data_plane.start_reload_drain import DataPlane
@@ -9,7 +10,7 @@ from meshlb.workers.supervisor import Supervisor
 
 
 class DataPlanes:
-    """The data planes of a node, without those of earlier processes.
+    """The data planes of a node, except those of old processes that remain after an upgrade.
 
     Attributes:
         own: the data plane of this process.

@@ -1,7 +1,8 @@
 """Connects a node to Kubernetes: pods become backends, and Ingress objects become routes.
 
-It outlives a membership, as the data plane does. Most nodes are not in Kubernetes, so
-`meshlb.kubernetes` is imported only once a setting asks for it.
+Like the data plane, this connection stays when the process rejoins the cluster after a failed
+upgrade. Most nodes are not in Kubernetes, so `meshlb.kubernetes` is imported only once a setting
+asks for it.
 """
 
 from collections.abc import Awaitable, Callable, Collection
@@ -27,7 +28,10 @@ if TYPE_CHECKING:
     from meshlb.kubernetes.pods import ServicePods
 
 PREPARE_S_MAX: Final = 40.0
-"""How long a new process prepares before an upgrade; the old one waits for a minute."""
+"""The longest time for which a new process translates Ingress objects before an upgrade.
+
+The old process waits a minute for the new one.
+"""
 
 BIND_AGAIN_S: Final = 5.0
 """How often a node retries to bind a Gateway's port that another program is using."""
@@ -39,8 +43,8 @@ class NodeKubernetes:
     """This process's connection to Kubernetes.
 
     Attributes:
-        mirror: the objects; None while no setting asks for any.
-        controller: serves Ingress objects; None if the node has no `ingress_class`.
+        mirror: the local copy of the API server's objects; None while no setting needs any.
+        controller: turns Ingress objects into routes; None if the node has no `ingress_class`.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -54,7 +58,9 @@ class NodeKubernetes:
         self._update_pods: Callable[[Collection[tuple[str, str]]], None] = lambda services: None
         self._services: GatewayServices | None = None
         self._due_services: Collection[tuple[str, str]] = ()
+        """The changed Services whose pods are not applied yet; they are retried after a bug."""
         self._unbound = ""
+        """Why a Gateway's port cannot be bound; empty if all ports are bound."""
         self._is_needed = trio.Event()
         if self._settings.ingress_class is not None:
             from meshlb.kubernetes import controller
@@ -68,6 +74,7 @@ class NodeKubernetes:
                 self._services = services.GatewayServices(mirror, settings)
 
     def _open(self) -> "ServicePods":
+        """Create `mirror` and the index of pods on first use, and let `run` begin to watch."""
         if self._pods is None:
             from meshlb.kubernetes.api import Api
             from meshlb.kubernetes.mirror import Mirror
@@ -79,7 +86,7 @@ class NodeKubernetes:
         return self._pods
 
     def feed(self, discoverer: Discoverer) -> None:
-        """Give `discoverer` the pods of Services from now on."""
+        """Let `discoverer` look up the pods of Services, and notify it when they change."""
         self._update_pods = discoverer.update_pods
         discoverer.open_pods = self._open
 
@@ -108,16 +115,19 @@ class NodeKubernetes:
                     scope.cancel()
 
     def complete(self, settings: Settings) -> Settings:
-        """Return the settings of the file together with those of the Ingress objects."""
+        """Return `settings`, which come from the file, plus what the Ingress objects configure."""
         return settings if self.controller is None else self.controller.complete(settings)
 
     def lifetimes(self) -> Collection[Lifetime | TrustFact]:
         """Return when the certificates, CAs and revocation lists of Secrets expire."""
         if self.controller is None:
             return ()
-        checks = self.controller.certificates
-        trust = (*checks.trust.values(), *checks.issuers.values())
-        return [*checks.lifetimes.values(), *(fact for facts in trust for fact in facts)]
+        certificates = self.controller.certificates
+        trust_facts = (*certificates.trust.values(), *certificates.issuers.values())
+        return [
+            *certificates.lifetimes.values(),
+            *(fact for facts in trust_facts for fact in facts),
+        ]
 
     async def serve(
         self,
@@ -125,9 +135,15 @@ class NodeKubernetes:
         is_writer: Callable[[], bool],
         listeners: ListenerSet,
     ) -> None:
-        """Keep the routes current during a membership; see `IngressController.run`."""
+        """Keep the routes current until cancelled; see `IngressController.run`.
+
+        Args:
+            apply: puts the controller's routes in force, or raises `ConfigError`.
+            is_writer: returns whether this node is the one that writes to the API server.
+        """
         if (controller := self.controller) is None:
             return
+        # With many Kubernetes objects, a full garbage collection would stall the clients.
         keep_pauses_short()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "Kubernetes objects", controller.run, apply, is_writer)
@@ -139,6 +155,7 @@ class NodeKubernetes:
                 await keep_running(
                     "Services of Gateways",
                     self._services.run,
+                    # None says that another node maintains the Services of the Gateways.
                     lambda: controller.routes.gateways if is_writer() else None,
                 )
 
@@ -150,8 +167,10 @@ class NodeKubernetes:
             if listeners.unbound:
                 with suppress(ConfigError):  # The controller reports it.
                     await apply()
-            fault = next((f"listener {name}: {why}" for name, why in listeners.unbound.items()), "")
-            if fault and not self._unbound:
+            fault = next(
+                (f"listener {name}: {reason}" for name, reason in listeners.unbound.items()), ""
+            )
+            if fault and not self._unbound:  # Log only the first of a series of failures.
                 log.warning("cannot listen for a Gateway; trying again", reason=fault)
             self._unbound = fault and f"{fault}; see `kubernetes.gateway_ports`"
             await trio.sleep(BIND_AGAIN_S)
@@ -164,11 +183,14 @@ class NodeKubernetes:
     @property
     def fault(self) -> str:
         """Why the node's pods or routes may be outdated; empty if they are not."""
-        own = "" if self.controller is None else self.controller.fault
-        own = own or self._unbound or ("" if self._services is None else self._services.fault)
-        return (
-            "" if self.mirror is None else self.mirror.fault or self.mirror.missing_rights
-        ) or own
+        controller_fault = "" if self.controller is None else self.controller.fault
+        controller_fault = (
+            controller_fault
+            or self._unbound
+            or ("" if self._services is None else self._services.fault)
+        )
+        api_fault = "" if self.mirror is None else self.mirror.fault or self.mirror.missing_rights
+        return api_fault or controller_fault
 
     @property
     def rejected_count(self) -> int:

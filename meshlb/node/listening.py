@@ -1,14 +1,15 @@
-"""The listening sockets of a node: they outlive a membership, and pass to the next process.
+"""The listening sockets of a node, which stay open during an upgrade and pass to the next process.
 
-These are the sockets of the cluster's two ports, the name server, the admin API and the Redis port,
-and the listeners' sockets inherited from an earlier process. If the configuration has changed the
-address of a socket, the socket is closed and a new one is bound. Where the two addresses overlap,
-the new socket shares the port with that of the earlier process, which may yet resume.
+These are the cluster's UDP and TCP socket, the sockets of the name server, the admin API and the
+Redis port, and the listeners' sockets inherited from the previous process. If the configuration has
+changed the address of a socket, the socket is closed and a new one is bound. Where the two
+addresses overlap, the new socket shares the port with that of the previous process, which resumes
+if the upgrade fails.
 
-A machine may get addresses late: by DHCP, from a VPN, when a port gets its link, or after IPv6
-duplicate address detection. Their sockets are bound like those at floating addresses, so the kernel
-serves them once they appear. An upgrade refuses an absent address only if it is new, as it is then
-probably mistyped.
+A machine may get addresses late: by DHCP, from a VPN, when an interface gets its link, or after
+IPv6 duplicate address detection. Such an absent address is bound anyway, like a floating address (a
+virtual IP), so the kernel serves it once it appears. An upgrade refuses an absent address only if
+it is new, as it is then probably mistyped.
 """
 
 import math
@@ -67,10 +68,14 @@ def try_out(settings: Settings) -> None:
 
 
 def unusable_new_ports(old: Settings, new: Settings) -> Iterator[str]:
-    """Yield why a port that only `new` has cannot be bound; a reload tries those of listeners."""
-    known = {address.port for address, _ in binds_of(old)} | {it.bind.port for it in new.listeners}
+    """Yield an error message for each port that only `new` has, and that cannot be bound.
+
+    The ports of listeners are left out, because a reload tries those.
+    """
+    skipped_ports = {address.port for address, _ in binds_of(old)}
+    skipped_ports = skipped_ports | {listener.bind.port for listener in new.listeners}
     for address, kind in binds_of(new):
-        if address.port not in known:
+        if address.port not in skipped_ports:
             bind = bind_tcp if kind is SOCK_STREAM else bind_udp
             try:
                 bind(address, may_be_absent=may_be_absent(address, old, new)).close()
@@ -86,19 +91,22 @@ def missing_addresses(settings: Settings) -> list[str]:
     """
     hosts = {address.host: address for address, _ in binds_of(settings)}
     hosts = {host: address for host, address in hosts.items() if not settings.floats(address)}
-    return [host for host, at in hosts.items() if not (at.is_wildcard or can_bind(at))]
+    return [
+        host for host, address in hosts.items() if not (address.is_wildcard or can_bind(address))
+    ]
 
 
 class AbsentAddresses:
-    """Finds the `bind` addresses that the machine lacks; reports changes to log and supervisor."""
+    """Tracks the `bind` addresses that the machine lacks; tells the log and systemd of changes."""
 
     def __init__(self, settings: Callable[[], Settings]) -> None:
         """Check the addresses for the first time; `settings` returns the settings in force."""
         self._settings = settings
         self._stale_at = -math.inf
         self._hosts: tuple[str, ...] = ()
-        self._never_seen = frozenset[str]()
+        self._never_seen = frozenset[str]()  # `hosts` reads this, so it is set twice.
         self._never_seen = frozenset(self.hosts())
+        """The addresses that were absent at every check so far."""
 
     def hosts(self) -> tuple[str, ...]:
         """Return the absent addresses, without floating ones."""
@@ -112,23 +120,27 @@ class AbsentAddresses:
         return self._hosts
 
     def why_unreachable(self) -> str:
-        """Return why no listener can get clients; empty if one can.
+        """Return why no listener can get clients; empty if at least one listener can.
 
-        An address that it once had is ignored: keepalived may bring it back only to a ready node.
+        An address that the machine has had before is not a reason, because keepalived may bring it
+        back only to a node that is ready.
         """
         if self._never_seen and self.hosts():
-            hosts = {each.bind.host for each in self._settings().listeners}
-            if hosts and hosts.issubset(self._never_seen):
-                return f"this machine lacks the listeners' address {', '.join(sorted(hosts))}"
+            listener_hosts = {listener.bind.host for listener in self._settings().listeners}
+            if listener_hosts and listener_hosts.issubset(self._never_seen):
+                return (
+                    f"this machine lacks the listeners' address {', '.join(sorted(listener_hosts))}"
+                )
         return ""
 
     def close(self) -> None:
-        """Withdraw the report from the supervisor, as the next process may bind other addresses."""
+        """Clear the status at the supervisor, as the next process may bind other addresses."""
         if self._hosts:
             sd_notify.tell_status("")
 
     def _report(self) -> None:
         hosts = ", ".join(self._hosts)
+        # Without absent addresses the text is empty, which clears the status.
         sd_notify.tell_status(hosts and f"waiting until this machine has the address {hosts}")
         if not self._hosts:
             log.info("this machine has all addresses to listen on")
@@ -149,43 +161,58 @@ class ListeningSockets:
         admin: the socket of the admin API.
         redis: the socket for Redis clients; None if the node does not serve it.
         listeners: sockets that the data plane can take instead of binding its own, by listener
-            name. Some may have the address of the earlier process, whose clients are there until it
-            ends.
+            name. A socket may still have the listener's old address, since clients connect there
+            until the previous process ends.
     """
 
     def __init__(self, settings: Settings, inherited: FdMessage | None = None) -> None:
         """Bind the sockets that are not inherited.
 
+        Args:
+            inherited: in an upgrade, the message with the sockets of the previous process.
+
         Raises:
             ListenError: an address cannot be bound; no socket is left open.
         """
-        left = _InheritedSockets(inherited)
-        self.listeners = left.listeners(settings)
+        old_sockets = _InheritedSockets(inherited)
+        self.listeners = old_sockets.listeners(settings)
         self.cluster: Sequence[socket] = ()
         self.dns: list[socket] = []
         self.redis: socket | None = None
         try:
             if inherited is not None:
-                left.refuse_new_absent_addresses(settings)
+                old_sockets.refuse_new_absent_addresses(settings)
             if settings.cluster is not None:
-                bind = settings.cluster.bind
-                self.cluster = left.cluster(bind) or _bind_ports(bind, left)
-            for bind in () if settings.dns is None else settings.dns.bind:
-                self.dns.append(left.dns(bind, SOCK_DGRAM) or left.bind(bind, SOCK_DGRAM))
-                self.dns.append(left.dns(bind, SOCK_STREAM) or left.bind(bind, SOCK_STREAM))
+                address = settings.cluster.bind
+                self.cluster = old_sockets.cluster(address) or _bind_ports(address, old_sockets)
+            for address in () if settings.dns is None else settings.dns.bind:
+                self.dns.append(
+                    old_sockets.dns(address, SOCK_DGRAM) or old_sockets.bind(address, SOCK_DGRAM)
+                )
+                self.dns.append(
+                    old_sockets.dns(address, SOCK_STREAM) or old_sockets.bind(address, SOCK_STREAM)
+                )
             if settings.redis_clients is not None:
-                bind = settings.redis_clients.bind
-                self.redis = left.at(bind, left.redis) or left.bind(bind, SOCK_STREAM)
-            door = settings.admin.bind
-            admin = left.at(door, left.admin)
-            if admin is None and isinstance(door, Address) and left.beside(door):
-                admin = left.bind(door, SOCK_STREAM)
-            self.admin = AdminSocket(door, admin)
+                address = settings.redis_clients.bind
+                self.redis = old_sockets.at(address, old_sockets.redis) or old_sockets.bind(
+                    address, SOCK_STREAM
+                )
+            admin_address = settings.admin.bind
+            admin_sock = old_sockets.at(admin_address, old_sockets.admin)
+            # `AdminSocket` binds its own socket if it gets none. But if the port has to be shared
+            # with an inherited socket, it is bound here.
+            if (
+                admin_sock is None
+                and isinstance(admin_address, Address)
+                and old_sockets.beside(admin_address)
+            ):
+                admin_sock = old_sockets.bind(admin_address, SOCK_STREAM)
+            self.admin = AdminSocket(admin_address, admin_sock)
         except BaseException:
             self._close_others()
             raise
         finally:
-            left.close()
+            old_sockets.close()
 
     def close(self) -> None:
         """Close all sockets, as the node stops."""
@@ -198,29 +225,33 @@ class ListeningSockets:
         self._close_others()
 
     def _close_others(self) -> None:
+        """Close all sockets except that of the admin API."""
         for sock in (*self.cluster, *self.dns, *self.listeners.values(), self.redis):
             if sock is not None:
                 sock.close()
 
 
-def _bind_ports(bind: Address, left: "_InheritedSockets") -> Sequence[socket]:
-    if left.beside(bind):
-        return [left.bind(bind, kind) for kind in (SOCK_DGRAM, SOCK_STREAM)]
+def _bind_ports(bind: Address, old_sockets: "_InheritedSockets") -> Sequence[socket]:
+    """Bind the cluster's UDP and TCP socket, sharing the port with old sockets that overlap."""
+    if old_sockets.beside(bind):
+        return [old_sockets.bind(bind, kind) for kind in (SOCK_DGRAM, SOCK_STREAM)]
     return bind_ports(bind)
 
 
 class _InheritedSockets:
-    """The sockets inherited from an earlier process; those that are not taken get closed."""
+    """The sockets inherited from the previous process; those that are not taken get closed."""
 
     def __init__(self, inherited: FdMessage | None) -> None:
+        # The message has the sockets in this order: listeners, cluster, DNS, Redis, admin API. Its
+        # payload has the names of the listeners, and the numbers of the next three kinds.
         sockets = [] if inherited is None else list(inherited.sockets)
-        names: list[str] = [] if inherited is None else inherited.payload["listeners"]
-        ports: int = 0 if inherited is None else inherited.payload["cluster"]
-        self._listeners = dict(zip(names, sockets, strict=False))
-        self._ports = sockets[len(names) : len(names) + ports]
-        dns: int = 0 if inherited is None else inherited.payload.get("dns", 0)
-        self._dns = sockets[len(names) + ports :][:dns]
-        self.redis = (
+        listener_names: list[str] = [] if inherited is None else inherited.payload["listeners"]
+        cluster_count: int = 0 if inherited is None else inherited.payload["cluster"]
+        self._listeners = dict(zip(listener_names, sockets, strict=False))
+        self._ports = sockets[len(listener_names) : len(listener_names) + cluster_count]
+        dns_count: int = 0 if inherited is None else inherited.payload.get("dns", 0)
+        self._dns = sockets[len(listener_names) + cluster_count :][:dns_count]
+        self.redis = (  # The payload calls the Redis port "pubsub".
             sockets[-2] if inherited is not None and inherited.payload.get("pubsub") else None
         )
         self.admin = sockets[-1] if sockets else None
@@ -228,17 +259,20 @@ class _InheritedSockets:
         self._untaken = set(sockets)
 
     def refuse_new_absent_addresses(self, settings: Settings) -> None:
-        """Raise `ListenError` for an absent address that the earlier process has not bound."""
-        known = {address_of(sock).host for sock in self._sockets if sock.family is not AF_UNIX}
-        new = {*missing_addresses(settings)} - known
+        """Raise `ListenError` for an absent address that the previous process has not bound."""
+        bound_hosts = {
+            address_of(sock).host for sock in self._sockets if sock.family is not AF_UNIX
+        }
+        new_absent_hosts = {*missing_addresses(settings)} - bound_hosts
         for address, _ in binds_of(settings):
-            if address.host in new and not is_tentative(address.host):
+            # A tentative IPv6 address is not a typo: it awaits duplicate address detection.
+            if address.host in new_absent_hosts and not is_tentative(address.host):
                 raise ListenError(f"cannot listen on {address}: {NO_SUCH_ADDRESS}")
 
     def beside(self, bind: Address) -> list[socket]:
-        """Return the sockets of the earlier process whose address overlaps with `bind`."""
-        internet = [sock for sock in self._sockets if sock.family is not AF_UNIX]
-        return [sock for sock in internet if bind.meets(address_of(sock))]
+        """Return the sockets of the previous process whose address overlaps with this one."""
+        ip_sockets = [sock for sock in self._sockets if sock.family is not AF_UNIX]
+        return [sock for sock in ip_sockets if bind.meets(address_of(sock))]
 
     def bind(self, bind: Address, kind: SocketKind) -> socket:
         """Bind a new socket; if it shares its port with an inherited one, listen at once.
@@ -248,61 +282,71 @@ class _InheritedSockets:
         Raises:
             ListenError: the address cannot be bound.
         """
-        make = bind_tcp if kind is SOCK_STREAM else bind_udp
-        former = self.beside(bind)
-        with port_shared(former) as bound:
-            sock = make(bind, may_be_absent=True, shares_port=bool(former))
+        bind_socket = bind_tcp if kind is SOCK_STREAM else bind_udp
+        overlapping = self.beside(bind)
+        with port_shared(overlapping) as bound:
+            sock = bind_socket(bind, may_be_absent=True, shares_port=bool(overlapping))
             bound.append(sock)
-            if former and kind is SOCK_STREAM:
+            if overlapping and kind is SOCK_STREAM:
                 sock.listen(BACKLOG_CONNECTIONS)
         return sock
 
     def listeners(self, settings: Settings) -> dict[str, socket]:
-        """Return the inherited socket for each listener whose address has not changed.
+        """Return a socket, by listener name, for each listener whose address is inherited.
 
-        A listener whose address has changed gets a socket at an overlapping address, if there is
-        one, as long as clients connect there.
+        A listener whose address has changed gets the inherited socket at an overlapping address, if
+        there is one, for as long as clients connect there. If another listener has taken that
+        socket, it gets a new one that shares the port.
         """
-        places = {(address_of(sock), sock.type): sock for sock in self._listeners.values()}
-        found: dict[str, socket] = {}
+        by_address = {(address_of(sock), sock.type): sock for sock in self._listeners.values()}
+        by_name: dict[str, socket] = {}
+
+        # First, the listeners whose address has not changed.
         for listener in settings.listeners:
             if listener.bind.port:
                 kind = SOCK_DGRAM if listener.protocol == "udp" else SOCK_STREAM
-                sock = places.get((listener.bind, kind))
-            else:
+                sock = by_address.get((listener.bind, kind))
+            else:  # With port 0 the kernel has chosen the port, so match by name and host.
                 sock = self._listeners.get(listener.name)
                 if sock is not None and address_of(sock).host != listener.bind.host:
                     sock = None
             if sock in self._untaken and sock is not None:
-                found[listener.name] = self._take(sock)
+                by_name[listener.name] = self._take(sock)
+
+        # Then the listeners whose address overlaps with an old one, as 0.0.0.0:80 and 10.0.0.1:80.
         for listener in settings.listeners:
             kind = SOCK_DGRAM if listener.protocol == "udp" else SOCK_STREAM
-            if listener.name not in found and (former := self.beside(listener.bind)):
-                mine = (sock for sock in former if sock.type is kind and sock in self._untaken)
-                sock = next(mine, None)
+            if listener.name not in by_name and (overlapping := self.beside(listener.bind)):
+                available = (
+                    sock for sock in overlapping if sock.type is kind and sock in self._untaken
+                )
+                sock = next(available, None)
                 if sock is not None:
-                    found[listener.name] = self._take(sock)
-                elif any(each.type is kind for each in former):
-                    found[listener.name] = self.bind(listener.bind, kind)
+                    by_name[listener.name] = self._take(sock)
+                elif any(old_sock.type is kind for old_sock in overlapping):
+                    by_name[listener.name] = self.bind(listener.bind, kind)
+
+        # Last, the listeners of Kubernetes Gateways. They do not come from the configuration file,
+        # where no name can contain `SCOPE_MARK`.
         for name, sock in self._listeners.items():
-            if SCOPE_MARK in name and sock in self._untaken:  # For the listener of a Gateway.
-                found[name] = self._take(sock)
-        return found
+            if SCOPE_MARK in name and sock in self._untaken:
+                by_name[name] = self._take(sock)
+        return by_name
 
     def cluster(self, bind: Address) -> Sequence[socket]:
-        """Return the sockets of the cluster's two ports, if they are bound to `bind`."""
+        """Take the cluster's UDP and TCP socket if they are bound to `bind`; else return none."""
         if not self._ports or (bind.port and address_of(self._ports[0]) != bind):
             return ()
         return [self._take(sock) for sock in self._ports]
 
     def dns(self, bind: Address, kind: SocketKind) -> socket | None:
-        """Return the socket of the name server at an address, or None."""
+        """Take the name server's socket of this address and kind; return None if there is none."""
         found = (sock for sock in self._dns if (address_of(sock), sock.type) == (bind, kind))
         sock = next(found, None)
         return None if sock is None else self._take(sock)
 
     def at(self, bind: Address | UnixPath, sock: socket | None) -> socket | None:
-        """Return `sock`, which is `redis` or `admin`, if it exists and is bound to `bind`."""
+        """Take `sock`, which is `redis` or `admin`, if it is bound to `bind`; else return None."""
         return None if sock is None or not _is_at(sock, bind) else self._take(sock)
 
     def _take(self, sock: socket) -> socket:
@@ -316,7 +360,10 @@ class _InheritedSockets:
 
 
 def _is_at(sock: socket, bind: Address | UnixPath) -> bool:
-    place = sock.getsockname()
+    """Return whether `sock` is bound to `bind`, in which port 0 matches any port."""
+    sockname = sock.getsockname()
     if isinstance(bind, UnixPath):
-        return bool(place == str(bind.path))
-    return isinstance(place, tuple) and place[0] == bind.host and bind.port in (0, place[1])
+        return bool(sockname == str(bind.path))
+    return (
+        isinstance(sockname, tuple) and sockname[0] == bind.host and bind.port in (0, sockname[1])
+    )

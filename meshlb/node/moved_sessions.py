@@ -1,8 +1,9 @@
-"""Ends the connections and flows of single sessions that an operator moves to other backends.
+"""Ends the connections and UDP flows of individual sessions that an operator moves elsewhere.
 
-The node that rebalances a pool first *announces* the keys that it is about to move. Each node then
-watches their pins for a while, and closes a session's connections once its pin has left the
-backend. So a move that fails cuts nobody, and one whose command is interrupted still ends properly.
+The node that rebalances a pool first announces the session keys that it is about to move. Each node
+then watches the pins (stick-table entries) of these keys for a while, and closes a session's
+connections once its pin has left the backend. So a move that fails disconnects nobody, and a move
+whose command is interrupted still ends properly.
 
 Spec: protocol/spec/broadcast.md, B141.
 """
@@ -23,10 +24,16 @@ KEYS_MAX: Final = 500
 """The most keys in one announcement, so that it fits into a payload."""
 
 WATCH_S: Final = 20.0
-"""How long a key is watched. A room may wait for half of that until its writes are done."""
+"""How long a key is watched.
+
+A room (a session that many clients share) may wait half of that for its writes to finish.
+"""
 
 WATCHED_MAX: Final = 50_000
-"""The most watched keys, which the highest rate does not reach; then the oldest is forgotten."""
+"""The most keys that are watched; beyond that, the oldest is forgotten.
+
+Even a rebalance at the highest rate does not reach this number.
+"""
 
 POLL_S: Final = 0.2
 
@@ -38,6 +45,7 @@ class Announcement(NamedTuple):
     """The keys whose pins are about to leave a backend."""
 
     number: int
+    """The number of this announcement, which each node sends back to confirm it."""
     pool: PoolName
     backend: BackendName
     keys: tuple[SessionKey, ...]
@@ -49,14 +57,16 @@ WATCHING: Final = Topic("sessions-watching", int, in_lockdown=True)
 
 class _Watch(NamedTuple):
     due_at: float
+    """The earliest time at which the session's connections are closed, if its pin has moved."""
     until: float
+    """When the key is forgotten."""
 
 
 class MovedSessions:
-    """This node's part in such moves, during one membership."""
+    """Announces the sessions that this node moves, and follows the announcements of others."""
 
     def __init__(self, mesh: Mesh, serving: Serving) -> None:
-        """Answer the other members from now on; the caller runs `run`."""
+        """Confirm the other members' announcements from now on; the caller has to start `run`."""
         self._mesh = mesh
         self._serving = serving
         self._survey = Survey[bool]()
@@ -66,7 +76,7 @@ class MovedSessions:
         mesh.broadcasts.handle(WATCHING, self._receive_answer)
 
     async def announce(self, backend: BackendId, keys: Sequence[SessionKey]) -> list[NodeName]:
-        """Have all nodes watch `keys`, and return the live ones that have not confirmed that."""
+        """Make all nodes watch `keys`; return the live nodes that have not confirmed this."""
         self._watch(backend, keys)
         confirmed = await self._survey.ask(
             self._mesh, LEAVING, lambda number: Announcement(number, *backend, tuple(keys))
@@ -74,10 +84,11 @@ class MovedSessions:
         live = (member.name for member in self._mesh.proxies() if member.is_live)
         return [name for name in live if name != self._mesh.name and name not in confirmed]
 
-    def _answer(self, sender: NodeName, announced: Announcement) -> None:
-        if not self._serving.handover.is_paused:  # The next process would not know these keys.
-            self._watch((announced.pool, announced.backend), announced.keys)
-            self._mesh.best_effort.post(WATCHING, announced.number, to=sender)
+    def _answer(self, sender: NodeName, announcement: Announcement) -> None:
+        # During an upgrade, do not confirm: the next process would not know these keys.
+        if not self._serving.handover.is_paused:
+            self._watch((announcement.pool, announcement.backend), announcement.keys)
+            self._mesh.best_effort.post(WATCHING, announcement.number, to=sender)
 
     def _receive_answer(self, sender: NodeName, number: int) -> None:
         self._survey.answers_to(number)[sender] = True
@@ -92,7 +103,7 @@ class MovedSessions:
         """Close the connections of watched sessions that have moved, until cancelled."""
         while True:
             if not self._watched:
-                self._has_keys = trio.Event()
+                self._has_keys = trio.Event()  # A trio event cannot be cleared.
                 await self._has_keys.wait()
             await trio.sleep(POLL_S)
             if not self._serving.handover.is_paused:
@@ -110,5 +121,6 @@ class MovedSessions:
             self._serving.tunnel_closing.close_sessions(backend, tuple(keys))
 
     def _has_left(self, key: SessionKey, backend: BackendName) -> bool:
+        """Return whether `key` is now pinned to another backend than `backend`."""
         pin = self._mesh.table.look_up(key, self._mesh.clock.now())
         return pin is not None and pin.backend != backend

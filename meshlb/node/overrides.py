@@ -1,7 +1,10 @@
 """Puts operators' overrides in force on this node: the states and weights of backends, and splits.
 
 After `meshlb drain web1` at any node, this module drains web1 here, also if a reload or discovery
-adds it only later. `cluster.backends.overrides` stores the overrides, and lets them expire.
+adds it only later. A split is a route's division of new sessions between pools.
+
+`cluster.backends.overrides` stores the overrides, and lets an override expire once no node has its
+target (the backend, pool or split) any more. It asks this module which targets exist here.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -30,16 +33,21 @@ class AppliedOverrides:
         self._known = known
         self._serving = serving
         self._split_names: frozenset[str] | None = None
+        """The names of the configured splits; None until they are needed, and after a reload."""
         known.locate = self._locate
         known.on_ended = self._end
         known.is_undiscovered = self._is_undiscovered
 
     def _is_undiscovered(self, override: Override) -> bool:
-        """Return whether an override is for a backend of a pool whose discovery has no answer."""
+        """Return whether the override's backend may be missing only because discovery fails.
+
+        That is so if the discovery of its pool has had no answer yet, or has a fault.
+        """
         if isinstance(override, SettingOverride) and override.setting != WEIGHT.name:
-            return False
-        source = self._serving.plane.backend_watch.discoverer.of(PoolName(target_of(override)[-2]))
-        return source is not None and (source.answered_at is None or bool(source.fault))
+            return False  # Of the settings, only a weight belongs to a backend.
+        pool_name = PoolName(target_of(override)[-2])  # The target ends with (pool, backend).
+        discovery = self._serving.plane.backend_watch.discoverer.of(pool_name)
+        return discovery is not None and (discovery.answered_at is None or bool(discovery.fault))
 
     def _locate(self, override: Override) -> Sighting | None:
         """Return the target of an override, or None if this node does not have it."""
@@ -48,22 +56,31 @@ class AppliedOverrides:
             pool, name = target_of(override)[-2:]
             if (backend := self._serving.backend(PoolName(pool), BackendName(name))) is None:
                 return None
-            source = plane.backend_watch.discoverer.of(PoolName(pool))
-            return Sighting(str(backend.address), is_discovered=source is not None)
+            discovery = plane.backend_watch.discoverer.of(PoolName(pool))
+            return Sighting(str(backend.address), is_discovered=discovery is not None)
+
+        # The `scope` of the other settings is the name of a split or of a pool.
         if override.setting == SPLIT.name:
-            if self._split_names is None:  # Listing them visits every route.
+            if self._split_names is None:  # They are cached, as listing them visits every route.
                 self._split_names = frozenset(plane.settings.splits)
-            is_here = override.scope in self._split_names
-        else:  # Mute slots are reused, so they always exist; a rollout exists while its pool does.
-            is_here = override.setting == MUTE.name or (
+            target_exists = override.scope in self._split_names
+        else:
+            # Mutes (silenced findings) are stored in slots that are reused, so their target always
+            # exists. The target of a rollout exists while its pool does.
+            target_exists = override.setting == MUTE.name or (
                 override.setting == "rollout" and override.scope in plane.pools
             )
-        return Sighting() if is_here else None
+        return Sighting() if target_exists else None
 
     def _end(self, ended: Sequence[Override]) -> None:
-        if any(isinstance(it, SettingOverride) and it.setting == SPLIT.name for it in ended):
+        """Handle the overrides that this node has just forgotten."""
+        if any(
+            isinstance(override, SettingOverride) and override.setting == SPLIT.name
+            for override in ended
+        ):
             self._serving.override_splits(split_overrides(self._known))
-        if removed := [each for each in ended if not is_reset(each)]:
+        # A reset only undoes earlier overrides, so its end is not logged.
+        if removed := [override for override in ended if not is_reset(override)]:
             log.info(
                 "removed the overrides of backends, pools or splits that are gone",
                 count=len(removed),
@@ -71,7 +88,7 @@ class AppliedOverrides:
             )
 
     def apply(self, override: Override) -> None:
-        """Apply an override from this node or another one; ignore settings of later releases."""
+        """Apply an override from any node; ignore a setting that only later releases know."""
         if isinstance(override, BackendOverride):
             self._apply_state(override)
         elif override.setting == WEIGHT.name:
@@ -82,7 +99,7 @@ class AppliedOverrides:
             _log_mute(override)
 
     def apply_to_found(self, pool: Pool, new: Iterable[Backend]) -> None:
-        """Apply overrides to backends that were not discovered yet when operators made them."""
+        """Apply the stored overrides to backends of `pool` that discovery has just found."""
         self._known.note_discovery(pool.name)
         for backend in new:
             if (override := self._known.latest(pool.name, backend.name)) is not None:
@@ -93,39 +110,47 @@ class AppliedOverrides:
     def apply_after_reload(
         self, weights_before: Mapping[Backend, int], among: Among = None
     ) -> Iterator[str]:
-        """Apply overrides to the backends that a reload has added, and yield a line for each.
+        """Apply overrides to the backends that a reload has added, and yield reminders of them.
 
-        An operator may have meant another machine of the same name. Only the operator can decide
-        that, for all nodes, as some of them may still have the old machine.
+        An override may have been meant for another machine of the same name. Only the operator can
+        decide that, for all nodes, as some of them may still have the old machine.
 
         Args:
-            weights_before: the configured weight of each backend before the reload. A changed one
-                that stays overridden gets a line too.
+            weights_before: the configured weight of each backend before the reload. A changed
+                weight that stays overridden gets a reminder too.
+            among: the pools to look at; None means all.
         """
         for (pool, name), backend in self._serving.backends(among):
-            state = self._known.latest(pool, name)
-            if state is not None and backend not in weights_before:
-                self._apply_state(state)
-                if state.state is not BackendState.UP:
-                    yield _reminder(pool, name, state.state, state, f"ready {name}")
-            weight = self._known.setting(WEIGHT, pool, name)
-            if weight is not None and weights_before.get(backend) != backend.configured_weight:
-                self._apply_weight(weight)
+            state_override = self._known.latest(pool, name)
+            if state_override is not None and backend not in weights_before:
+                self._apply_state(state_override)
+                if state_override.state is not BackendState.UP:
+                    yield _reminder(
+                        pool, name, state_override.state, state_override, f"ready {name}"
+                    )
+
+            weight_override = self._known.setting(WEIGHT, pool, name)
+            if (
+                weight_override is not None
+                and weights_before.get(backend) != backend.configured_weight
+            ):
+                self._apply_weight(weight_override)
                 if backend.weight_override is not None:
                     in_force = f"weight {backend.weight}"
-                    yield _reminder(pool, name, in_force, weight, f"weight {name} --reset")
+                    yield _reminder(pool, name, in_force, weight_override, f"weight {name} --reset")
 
     def splits_after_reload(self, before: Mapping[str, PoolWeights]) -> Iterator[str]:
-        """Yield a line for each overridden split that a reload has added, changed or removed."""
+        """Yield a reminder for each overridden split that a reload adds, changes or removes."""
         plane = self._serving.plane
         self._split_names = None
+        # Listing the splits visits every route, so it is skipped if none is overridden.
         after = plane.settings.splits if plane.splits.overrides else {}
         for name, override in plane.splits.overrides.items():
             if before.get(name) != after.get(name):
                 weights = PoolWeights(override.weights.items())
-                what = "stays in force" if name in after else "would apply if the split came back"
+                effect = "stays in force" if name in after else "would apply if the split came back"
                 yield (
-                    f"split {name}: {weights}, as set earlier, {what};"
+                    f"split {name}: {weights}, as set earlier, {effect};"
                     f" `meshlb split --reset {name}` undoes that on all nodes"
                 )
 
@@ -176,7 +201,10 @@ class AppliedOverrides:
 
 
 def _log_mute(override: SettingOverride) -> None:
-    """Log an unmute, or a mute that has not ended; the monitoring applies them itself."""
+    """Log an unmute, or a mute that has not ended.
+
+    A mute silences findings of the monitoring, which applies mutes itself.
+    """
     if (mute := MUTE.value_of(override)) is None:
         return
     if mute.until_s == 0:
@@ -197,6 +225,7 @@ def _log_mute(override: SettingOverride) -> None:
 
 
 def _reminder(pool: str, backend: str, in_force: str, override: Override, undo: str) -> str:
+    """Return a line that says which override is in force, and which command would `undo` it."""
     return (
         f"pool.{pool}.backend.{backend}: {in_force}, as set earlier at {override.by};"
         f" `meshlb {undo} --pool {pool}` undoes that on all nodes"

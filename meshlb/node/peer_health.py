@@ -1,11 +1,13 @@
 """Asks the other members before a session leaves a backend that this node cannot reach.
 
-If one of them reaches it, the fault is here, and the pin stays: the fault may pass, or this node's
-clients may fail over to another node. This only delays claims, and has no part in the agreement.
+If one of them reaches the backend, the fault is at this node, and the session stays pinned: the
+fault may pass, or this node's clients may fail over to another node. The check only delays the
+claim of a new pin, and plays no part in how the cluster agrees on it.
 
-A *room*, which is all clients of a shared key, is held back for longer: for as long as another
-member reaches its backend, and for `STALL_S_MAX` at a backend that keeps its connections. A *roll
-call* asks about no backend, only to find out whether all members answer.
+A room (a session whose key many clients share) is held back for longer: for as long as another
+member reaches its backend, and for `STALL_S_MAX` at a backend that has stalled but keeps its
+connections. This module also makes roll calls: queries that name no backend, and only find out
+whether all members answer.
 
 The stick table calls `check_move` before it repins a session. That sends a `ReachQuery` to other
 members, which probe the backend (`_answer`). `_form` turns their answers into a `_PeerHealth`,
@@ -41,37 +43,45 @@ from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
 ASKED_MAX: Final = 3
-"""How many members are asked; for rooms, all are."""
+"""How many members are asked about a backend; for rooms, all members are asked."""
 
 ANSWER_S_MAX: Final = 0.5
 """How long sessions wait for the members' answers; then they move."""
 
 VALID_S: Final = 1.0
-"""How long an answer is used for further sessions."""
+"""How long the result of a check is reused for further sessions of the backend."""
 
 KEPT_S_MAX: Final = 60.0
-"""How long pins stay at a backend that only other members reach. Clients that still come here then
-cannot fail over, so they need a backend that all nodes reach."""
+"""How long sessions stay pinned to a backend that only other members reach.
+
+Clients that still come to this node after that evidently cannot fail over, so they need a backend
+that all nodes reach.
+"""
 
 FORGET_S: Final = 600.0
-"""After this long without a session that wants to leave a backend, `KEPT_S_MAX` begins again."""
+"""If no session has tried to leave a backend for this long, `KEPT_S_MAX` starts afresh."""
 
 STALL_S_MAX: Final = 15.0
-"""How long rooms stay at a backend that no member can use, but that has not dropped its
-connections. That outlasts a stall of some seconds and the probes after it; the rooms of a machine
-that has lost power wait as long."""
+"""How long rooms stay at a backend that no member can use, but that keeps its connections.
+
+That outlasts a stall of some seconds and the probes after it. The rooms of a machine that has lost
+power have to wait just as long.
+"""
 
 MISSED_S_MAX: Final = 600.0
 """How long a dead member is assumed to serve rooms behind a partition; then balancing resumes."""
 
 PRESENT_S_PER_MEMBER: Final = 0.02
-"""How long a complete roll call is valid, for each member that was asked. So a node sends and
-answers at most 50 of these queries a second, in a cluster of any size."""
+"""How long a roll call that all members answered is valid, for each member that was asked.
+
+So a node sends and answers at most 50 of these queries a second, in a cluster of any size.
+"""
 
 ABSENT_S: Final = 2.0
 """How long an incomplete roll call is valid; by then the silent member is usually suspected."""
 
 _PART: Final = "checks before a session moves"
+"""The name under which a bug in this module is reported."""
 
 BACKENDS_MAX: Final = 1_024
 """How many backends are remembered, and how many are probed for other members at a time."""
@@ -82,6 +92,7 @@ class ReachQuery(NamedTuple):
 
     number: int
     pool: PoolName
+    """The number of this query, which the answer repeats."""
     backend: BackendName
     address: str
 
@@ -93,13 +104,16 @@ ANSWER: Final = Topic("reach-answer", tuple[int, bool], in_lockdown=True)
 
 @dataclass(slots=True)
 class _PeerHealth:
+    """The result of asking the other members about one backend."""
+
     at: float = -math.inf
     """When the members' answers were last evaluated."""
     kept_until: float | None = None
-    """Until when pins stay; None if the backend is at fault."""
+    """Until when sessions stay pinned; None if the backend is at fault, so that they may move."""
     stalled_at: float = -math.inf
     """For rooms: since when no member is known to reach the backend; infinite while one does."""
     waiting: list[Callable[[bool], None]] = field(default_factory=list)
+    """The callbacks that wait for `may_move`; not empty while a query is under way."""
 
     @property
     def may_move(self) -> bool:
@@ -125,7 +139,9 @@ class PeerHealthChecks:
         self._is_in_use = is_in_use
         self._began_at = trio.current_time()
         self._roll_waiting: list[Callable[[bool], None]] = []
+        """The callbacks that wait for the roll call that is under way."""
         self._is_complete = False
+        """Whether all members have answered the last roll call."""
         self._roll_valid_until = -math.inf
         self._answers = Survey[bool]()
         self._waiter = Waiter()
@@ -134,8 +150,9 @@ class PeerHealthChecks:
         mesh.broadcasts.handle(ANSWER, self._receive_answer)
 
     async def run(self) -> None:
-        """Ask and answer until cancelled."""
-        self._health.clear()  # The queries of a run that has failed get no answers.
+        """Send and answer queries until cancelled."""
+        # After a bug `run` is called again, and the queries of the failed run get no answers.
+        self._health.clear()
         self._roll_waiting.clear()
         async with trio.open_nursery() as self._nursery:
             try:
@@ -144,20 +161,30 @@ class PeerHealthChecks:
                 self._nursery = None
 
     def _find(self, pool: PoolName, name: BackendName, *, is_room: bool) -> Backend | None:
-        """Return the backend or endpoint `name`; None if its pins may move without asking."""
+        """Return the backend or endpoint `name`; None if its sessions may move without a check.
+
+        An endpoint is one address of a backend that is configured by host name.
+        """
         backends = self._pools()[pool].backends if pool in self._pools() else {}
         found = backends.get(name)
         if is_endpoint(name):
-            found = next(
-                (e for b in backends.values() for e in b.endpoints if e.code == name), None
+            endpoints = (
+                endpoint for backend in backends.values() for endpoint in backend.endpoints
             )
+            found = next((endpoint for endpoint in endpoints if endpoint.code == name), None)
+
         if found is not None and is_room:
-            is_ordered_out = found.admin_state is BackendState.MAINTENANCE or found.is_retired
+            # In these two cases rooms leave on purpose, and not because of a fault.
+            is_out_of_service = found.admin_state is BackendState.MAINTENANCE or found.is_retired
+            # `close_backups` cuts off a healthy backup once a regular backend is up again.
             is_idle_backup = found.is_cut_off and found.healthy and not found.is_falling
-            return None if is_ordered_out or is_idle_backup else found
+            return None if is_out_of_service or is_idle_backup else found
+
         if (
             found is None
             or found.admin_state is not BackendState.UP
+            # This node need not reach what others reach: a backend on localhost, for example, or
+            # one in another zone.
             or not is_shared(found.configured_backend)
         ):
             return None
@@ -167,39 +194,44 @@ class PeerHealthChecks:
         self,
         pool: PoolName,
         name: BackendName,
-        then: Callable[[bool], None],
+        on_result: Callable[[bool], None],
         *,
         is_room: bool = False,
     ) -> None:
-        """Call `then`, perhaps at once, with whether sessions, or rooms, may leave a backend."""
+        """Find out whether sessions (or rooms) may leave a backend; call back, perhaps at once."""
         backend = self._find(pool, name, is_room=is_room)
         health = self._health.get((pool, name, is_room)) or _PeerHealth()
         if backend is None or self._nursery is None:
             # While `run` is not running, nobody can be asked: sessions move, and rooms stay.
-            then(backend is None or not is_room)
+            on_result(backend is None or not is_room)
         elif trio.current_time() < health.at + VALID_S:
-            then(health.may_move)
-        elif health.waiting:
-            health.waiting.append(then)
-        elif (asked := self._to_ask(is_room=is_room)) or is_room:
+            on_result(health.may_move)
+        elif health.waiting:  # A query is under way.
+            health.waiting.append(on_result)
+        elif (members := self._to_ask(is_room=is_room)) or is_room:
+            # Rooms are checked even if there is no member to ask: the backend may only be stalled.
             keep_newest(self._health, (pool, name, is_room), health, BACKENDS_MAX)
             query = ReachQuery(query_number(), pool, name, describe_address(backend.address))
-            self._nursery.start_soon(self._ask, asked, query, health, backend if is_room else None)
-            health.waiting.append(then)
-        else:
-            then(True)
+            room_backend = backend if is_room else None
+            self._nursery.start_soon(self._ask, members, query, health, room_backend)
+            health.waiting.append(on_result)
+        else:  # There is no member to ask.
+            on_result(True)
 
     def _to_ask(self, *, is_room: bool) -> list[NodeName]:
+        """Return the members to query: all that can answer for rooms, else up to `ASKED_MAX`."""
         return [
-            each.name
-            for each in self._mesh.proxies()
-            if each.name != self._mesh.name
-            and each.state is MemberState.ALIVE
-            and Feature.FITNESS in each.versions.features
-            and (is_room or Duty.AWAITED not in self._mesh.fitness.given_up(each.name))
+            member.name
+            for member in self._mesh.proxies()
+            if member.name != self._mesh.name
+            and member.state is MemberState.ALIVE
+            and Feature.FITNESS in member.versions.features
+            # For an ordinary session, do not wait for a member that says it is too sick.
+            and (is_room or Duty.AWAITED not in self._mesh.fitness.given_up(member.name))
         ][: None if is_room else ASKED_MAX]
 
     async def _collect(self, asked: list[NodeName], query: ReachQuery) -> list[bool]:
+        """Send `query`, and return the answers once one is True, all are in, or the time is up."""
         with self._answers.collecting(query.number) as answers:
             for member in asked:
                 self._mesh.best_effort.post(QUERY, query, to=member)
@@ -213,43 +245,62 @@ class PeerHealthChecks:
         asked: list[NodeName],
         query: ReachQuery,
         health: _PeerHealth,
-        of_rooms: Backend | None,
+        room_backend: Backend | None,
     ) -> None:
-        """Bring `health` up to date, and tell those that wait; after a bug, only rooms stay."""
-        with Contained(_PART) as asking:
-            await self._form(asked, query, health, of_rooms)
-        if asking.has_failed:
-            health.kept_until = None if of_rooms is None else math.inf
+        """Bring `health` up to date, and call its waiting callbacks.
+
+        If a bug interrupts the check, ordinary sessions may move, and rooms stay.
+        """
+        with Contained(_PART) as containment:
+            await self._form(asked, query, health, room_backend)
+        if containment.has_failed:
+            health.kept_until = None if room_backend is None else math.inf
+
         health.at = trio.current_time()
-        waiting = health.waiting
+        callbacks = health.waiting
         health.waiting = []
-        call_each(_PART, waiting, health.may_move)
+        call_each(_PART, callbacks, health.may_move)
 
     async def _form(
         self,
         asked: list[NodeName],
         query: ReachQuery,
         health: _PeerHealth,
-        of_rooms: Backend | None,
+        room_backend: Backend | None,
     ) -> None:
-        """Ask the members, and update `health`. `of_rooms` is None unless it is about rooms."""
+        """Ask the members, and decide from their answers until when sessions stay pinned.
+
+        `room_backend` is the backend if the check is for rooms, and None for ordinary sessions.
+        """
         answers = await self._collect(asked, query)
-        # If probes pass here too, they do not show what is wrong with the backend.
-        is_down = of_rooms is not None and not (of_rooms.healthy or self._rest_counts(of_rooms))
-        is_reached = any(answers) and (is_down or not await self._passes(query))
-        if of_rooms is not None:
+        # A peer's successful probe shows that the fault is at this node only if the probe fails
+        # here. If it passes here too, probes do not show what is wrong with the backend.
+        is_down_here = room_backend is not None and not (
+            room_backend.healthy or self._rest_counts(room_backend)
+        )
+        only_peers_reach = any(answers) and (is_down_here or not await self._passes(query))
+
+        if room_backend is not None:
             await self._judge_rooms(
-                of_rooms, health, is_reached=is_reached, lacks_answer=len(answers) < len(asked)
+                room_backend,
+                health,
+                is_reached=only_peers_reach,
+                lacks_answer=len(answers) < len(asked),
             )
-        elif not is_reached:
+        elif not only_peers_reach:
             health.kept_until = None
         elif health.kept_until is None or trio.current_time() > health.at + FORGET_S:
+            # Later checks do not extend this deadline, so the sessions move in the end.
             health.kept_until = trio.current_time() + KEPT_S_MAX
 
     def _rest_counts(self, backend: Backend) -> bool:
-        """Return whether requests that failed only at this node may move the rooms of `backend`."""
+        """Return whether failed requests at this node alone may move the rooms of `backend`.
+
+        The backend is in cooldown if it is down because of failed requests, which probes do not
+        show.
+        """
         pool = self._pools().get(backend.configured_backend.pool)
-        # With `close_backups` the other nodes would move them back at once.
+        # With `close_backups` the other nodes would move the rooms back at once.
         return self._watch.prober.is_in_cooldown(backend) and not (
             pool and pool.settings.close_backups
         )
@@ -257,65 +308,83 @@ class PeerHealthChecks:
     async def _judge_rooms(
         self, backend: Backend, health: _PeerHealth, *, is_reached: bool, lacks_answer: bool
     ) -> None:
-        """Decide until when the rooms of `backend` stay there."""
+        """Decide until when the rooms of `backend` stay there.
+
+        Args:
+            is_reached: whether another member reaches the backend, although this node does not.
+            lacks_answer: whether a member that was asked has not answered.
+        """
         now = trio.current_time()
         mesh = self._mesh
-        changed_at = now - (time.monotonic() - backend.state_since)
+        # `state_since` is a time of `time.monotonic`, so convert it to trio's clock.
+        state_changed_at = now - (time.monotonic() - backend.state_since)
         if is_reached:
             health.kept_until = health.stalled_at = math.inf
             return
+
         if now > health.at + KEPT_S_MAX:  # The last result may be about another fault.
-            health.stalled_at = now if backend.healthy or lacks_answer else changed_at
+            health.stalled_at = now if backend.healthy or lacks_answer else state_changed_at
         health.stalled_at = min(health.stalled_at, now)
+
         # A member that does not answer may still have clients of these rooms at the backend.
-        is_blind = not await answer_of(self.call_roll)
-        is_empty = not is_blind and (
+        is_member_silent = not await answer_of(self.call_roll)
+        has_no_clients = not is_member_silent and (
             backend.is_cut_off or not self._is_in_use(backend.configured_backend)
         )
-        if is_empty or await refuses(backend.address):
-            health.kept_until = None
-        elif is_blind and not mesh.is_quorate and mesh.count > 2:
-            health.kept_until = math.inf  # The majority may well reach it.
+        if has_no_clients or await refuses(backend.address):
+            health.kept_until = None  # No client would be left behind, so the rooms may move.
+        elif is_member_silent and not mesh.is_quorate and mesh.count > 2:
+            # This node is in a minority, and the majority may well reach the backend.
+            health.kept_until = math.inf
         else:
-            health.kept_until = max(health.stalled_at, changed_at) + STALL_S_MAX
+            health.kept_until = max(health.stalled_at, state_changed_at) + STALL_S_MAX
 
     def misses_member(self) -> bool:
         """Return whether a member is out of contact, and may be serving behind a partition."""
         mesh = self._mesh
-        lately = trio.current_time() - MISSED_S_MAX
-        since = {member.name: member.since for member in mesh.members()}
+        cutoff = trio.current_time() - MISSED_S_MAX
+        state_since = {member.name: member.since for member in mesh.members()}
+        # `other_side` are the members beyond a partial partition. The members in `mesh.ended` are
+        # known to have exited.
         return bool(mesh.membership.ownership.other_side) or any(
-            name not in mesh.ended and since.get(name, self._began_at) > lately
+            name not in mesh.ended and state_since.get(name, self._began_at) > cutoff
             for name in unreachable_nodes(mesh)
         )
 
-    def call_roll(self, then: Callable[[bool], None]) -> None:
-        """Call `then`, perhaps at once, with whether all members that may serve clients answer."""
+    def call_roll(self, on_result: Callable[[bool], None]) -> None:
+        """Call back, perhaps at once, with whether all members that may serve clients answer."""
         if trio.current_time() < self._roll_valid_until:
-            then(self._is_complete)
-        elif self._roll_waiting:
-            self._roll_waiting.append(then)
+            on_result(self._is_complete)
+        elif self._roll_waiting:  # A roll call is under way.
+            self._roll_waiting.append(on_result)
         elif self._nursery is None or self.misses_member():
-            then(False)
-        elif asked := [name for name in self._to_ask(is_room=True) if name not in self._mesh.ended]:
-            self._nursery.start_soon(self._call_roll, asked)
-            self._roll_waiting.append(then)
-        else:
-            then(True)
+            on_result(False)
+        elif members := [
+            name for name in self._to_ask(is_room=True) if name not in self._mesh.ended
+        ]:
+            self._nursery.start_soon(self._call_roll, members)
+            self._roll_waiting.append(on_result)
+        else:  # There is no member to ask.
+            on_result(True)
 
     async def _call_roll(self, asked: list[NodeName]) -> None:
         self._is_complete = False
         with Contained(_PART):
+            # This query names no real backend, so each member answers at once, without a probe.
             query = ReachQuery(query_number(), PoolName("@"), BackendName(""), "")
             self._is_complete = len(await self._collect(asked, query)) >= len(asked)
+
         valid_s = PRESENT_S_PER_MEMBER * len(asked) if self._is_complete else ABSENT_S
         self._roll_valid_until = trio.current_time() + valid_s
-        waiting = self._roll_waiting
+        callbacks = self._roll_waiting
         self._roll_waiting = []
-        call_each(_PART, waiting, self._is_complete)
+        call_each(_PART, callbacks, self._is_complete)
 
     async def _passes(self, query: ReachQuery) -> bool:
-        """Return whether a backend passes a probe and, unless it has rooms, has not just failed."""
+        """Probe the backend of `query` now, and return whether it passes.
+
+        Unless its pool has rooms, a backend that has failed a probe lately fails without a new one.
+        """
         has_rooms = self._has_rooms(query.pool)
         backend = self._find(query.pool, query.backend, is_room=has_rooms)
         if backend is None or describe_address(backend.address) != query.address:
@@ -323,7 +392,7 @@ class PeerHealthChecks:
         if has_rooms or not self._watch.prober.has_failed_lately(backend):
             with trio.move_on_after(ANSWER_S_MAX):
                 fault = await self._watch.probe_now(backend, self._pools()[query.pool])
-                return fault in ("", ASKS_FOR_DRAIN)
+                return fault in ("", ASKS_FOR_DRAIN)  # A backend that asks to be drained is alive.
         return False
 
     def _has_rooms(self, pool: PoolName) -> bool:
@@ -337,17 +406,21 @@ class PeerHealthChecks:
         with trio.move_on_after(ANSWER_S_MAX / 2):
             fault = await self._watch.probe_now(backend, self._pools()[query.pool])
             return fault in ("", ASKS_FOR_DRAIN)
-        # A slow check is not a failed one. Answer by the last probe, and bring the next forward.
+        # The probe has timed out, but a slow probe is not a failed one. Answer with the result of
+        # the last regular probe, and bring the next one forward.
         self._watch.prober.report_failure(backend)
-        return any(each.healthy and not each.reason for each in backend.endpoints or (backend,))
+        return any(
+            endpoint.healthy and not endpoint.reason for endpoint in backend.endpoints or (backend,)
+        )
 
     def _receive_query(self, sender: NodeName, query: ReachQuery) -> None:
         if self._nursery is not None and len(self._nursery.child_tasks) < BACKENDS_MAX:
             self._nursery.start_soon(run_once, _PART, self._answer, sender, query)
 
     async def _answer(self, sender: NodeName, query: ReachQuery) -> None:
-        passes = self._serves_rooms if self._has_rooms(query.pool) else self._passes
-        self._mesh.best_effort.post(ANSWER, (query.number, await passes(query)), to=sender)
+        """Probe the backend for the member `sender`, and send it the result."""
+        can_use_backend = self._serves_rooms if self._has_rooms(query.pool) else self._passes
+        self._mesh.best_effort.post(ANSWER, (query.number, await can_use_backend(query)), to=sender)
 
     def _receive_answer(self, sender: NodeName, answer: tuple[int, bool]) -> None:
         number, passes = answer

@@ -1,6 +1,8 @@
-"""Gives each process of a node its share of the rate limits, and passes on what was admitted.
+"""Gives each process of a node its share of the rate limits, and keeps their counts in step.
 
-`rate_limits` decides the share of the node, and exchanges the counts with the other nodes.
+A limit applies to the whole cluster, so each process has to learn of the requests that the others
+have admitted. `rate_limits` decides the share of the node, and exchanges the counts with the other
+nodes.
 """
 
 import random
@@ -15,7 +17,7 @@ from meshlb.workers.control import apply
 from meshlb.workers.messages import Admitted, ShareLimits
 
 OFFSETS: Final = 1 << 16
-"""The range of numbers from which the nodes of a cluster may start their round robin."""
+"""The number of different positions at which the nodes of a cluster may start round robin."""
 
 
 class ProcessLimits:
@@ -32,8 +34,9 @@ class ProcessLimits:
         self.accepting_processes = accepting_processes
         self._send_to_nodes: Callable[[Sequence[Payload]], None] = lambda payloads: None
         self._shares: ShareLimits | None = None
-        # The rank is random, so that a single node that is restarted often does not always start at
-        # one backend.
+        """The shares that were last sent to the data planes."""
+        # The offset is random, so that a single node that is restarted often does not always start
+        # its round robin at the same backend.
         self.share_limits(part=1.0, nodes=1, owed_s=0.0, offset=random.randrange(OFFSETS))
         planes.workers.on_admitted = self._receive_from_worker
         planes.workers.known_admitted = self.known_admitted
@@ -48,11 +51,12 @@ class ProcessLimits:
         """Share the request limits with other nodes.
 
         Args:
-            part: the share of each limit that these nodes have together.
+            part: the fraction of each limit that these nodes may use together.
             nodes: the number of nodes that reach each other, including this one.
-            owed_s: see `Limits.share`.
-            offset: this node's rank among them, which staggers their round robin; the ranks need
-                not start at 0.
+            owed_s: an estimate of the requests that lost nodes have admitted without reporting
+                them, as seconds at each limit's rate; see `Limits.share`.
+            offset: this node's rank among the nodes, which staggers their round robin; the ranks
+                need not start at 0.
         """
         processes = self.accepting_processes
         shares = ShareLimits(part, nodes * processes, place=offset * processes)
@@ -63,19 +67,26 @@ class ProcessLimits:
     def receive_admitted(self, payload: Payload, *, is_total: bool = False) -> None:
         """Count the requests that another node has admitted; see `Limits.receive`.
 
+        Args:
+            is_total: whether the payload has the levels of the leaky buckets, instead of
+                increments.
+
         Raises:
             ValueError: the payload is malformed.
         """
         self._planes.notify(Admitted(payload, is_total))
 
     def known_admitted(self, *, is_exact: bool = True) -> list[Payload]:
-        """Return the counts that a newly started process needs; see `Limits.known`."""
+        """Return the levels of the leaky buckets, for a newly started process; see `Limits.known`.
+
+        Another node needs `is_exact=False`, which rounds them down to whole requests.
+        """
         return self._plane.limits.known(trio.current_time(), is_exact=is_exact)
 
     def report_admitted(self, send: Callable[[Sequence[Payload]], None]) -> None:
         """Call `send` with the requests that this process has admitted since the last call.
 
-        After the first call, workers report their admitted requests without being asked.
+        From the first call on, the reports of workers are also passed to `send` as they arrive.
         """
         self._send_to_nodes = send
         if payloads := self._plane.limits.news():
@@ -86,6 +97,9 @@ class ProcessLimits:
         self._send_to_nodes = lambda payloads: None
 
     def _receive_from_worker(self, payload: Payload) -> None:
-        """Pass on the requests admitted by a worker, and count them for later processes."""
+        """Send the requests that a worker has admitted to the other nodes.
+
+        This process counts them too, so that it can give the totals to processes that start later.
+        """
         apply(self._plane, Admitted(payload))
         self._send_to_nodes([payload])

@@ -4,8 +4,11 @@ Each node broadcasts the requests that it has admitted, and `core.load.rate_limi
 
 A silent member may still be running where this node cannot reach it, and admit clients there. So
 each side of a partition uses only its share of the limits, as soon as a member is late with an
-answer. No share is reserved for a member whose machine reports that it has ended; nor does the
-majority reserve one for a member that has been silent for `AWAY_S`, or is too sick to be awaited.
+answer. For example, two nodes that lose contact with a third use two thirds of each limit.
+
+No share is reserved for a member whose process is known to have exited. Nor does the majority
+reserve one for a member that has been silent for `AWAY_S`, or that is so sick that others do not
+wait for its answers.
 
 Spec: protocol/spec/broadcast.md, B18 and B92.
 """
@@ -29,18 +32,26 @@ from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
 ADMITTED: Final = Topic("admitted", Payload, in_lockdown=True)
+"""The topic for the requests that a node has admitted since its last report."""
 TOTALS: Final = Topic("admitted-totals", Payload, in_lockdown=True)
+"""The topic for the current totals, which are sent to a member that has just started."""
 
 NEWCOMER_S: Final = 10.0
-"""For this long after its start, a member is not relied on to pass the counts to newcomers."""
+"""For this long after its start, a member is not relied on to send the totals to new members."""
 
 AWAY_S: Final = 60.0
-"""How long the majority reserves a silent member's share of each limit. Most partitions are
-shorter; a machine without power admits no clients, and its clients go to other nodes."""
+"""How long the majority reserves a silent member's share of each limit.
+
+Most partitions are shorter. A machine without power admits no clients, and its clients go to other
+nodes.
+"""
 
 REPORT_GAP_S_MAX: Final = 2.0
-"""A member that has reported nothing for this long has admitted no client that is at a limit. A
-member that is cut off is suspected sooner."""
+"""How long a member may have sent no report and still be assumed to have unreported requests.
+
+After a longer gap, it has admitted no client that is at a limit: a member that is cut off would
+have been suspected sooner.
+"""
 
 
 def _round_robin_offset(name: NodeName, reachable: Collection[Member]) -> int:
@@ -50,25 +61,31 @@ def _round_robin_offset(name: NodeName, reachable: Collection[Member]) -> int:
     that is restarted often does not start with the same backend each time.
     """
     nodes = sorted((member.name, member.boot_id) for member in reachable)
-    names = [each for each, _ in nodes]
-    return nodes[0][1] % OFFSETS + names.index(name) if name in names else 0
+    names = [node_name for node_name, _ in nodes]
+    if name not in names:
+        return 0
+    _, first_boot_id = nodes[0]
+    return first_boot_id % OFFSETS + names.index(name)
 
 
 class ClusterLimits:
-    """The cluster-wide limits of a node, during one membership."""
+    """Shares the rate limits between this node and the other members of its cluster."""
 
     def __init__(self, mesh: Mesh, limits: ProcessLimits) -> None:
         """Count this node's clients together with those of the other members in `mesh`."""
         self._mesh = mesh
         self._limits = limits
         self._reported_at: dict[NodeName, float] = {}
+        """When each member last reported admitted requests."""
         self._missing: frozenset[NodeName] = frozenset()
+        """The unreachable members for which a share of the limits is reserved."""
         self._share = 1.0
+        """The fraction of each limit that the reachable nodes may use together."""
         self._joined_at: dict[tuple[NodeName, BootId], float] = {}
-        """When each member became ready for the counts; empty until this node is in sync."""
+        """When each member became ready for the totals; empty until this node is in sync."""
         self._connected: set[NodeName] = set()
         self._last_inputs: object = None
-        """The facts that the shares were last computed from."""
+        """The state that the shares were last computed from; None forces a new computation."""
         mesh.broadcasts.handle(ADMITTED, self._receive)
         mesh.broadcasts.handle(TOTALS, self._receive_totals)
         mesh.best_effort.watch(opened=self._note_stream, closed=self._connected.discard)
@@ -78,12 +95,13 @@ class ClusterLimits:
         await alarms.repeat(self._tick)
 
     def _tick(self) -> float:
-        """Follow the members, report requests, and return the period until the next call."""
+        """Update the shares, broadcast admitted requests, and return the next call's period."""
         mesh = self._mesh
         limits = self._limits
         silent = mesh.silent
         inputs = mesh.members(), silent, mesh.is_quorate, limits.accepting_processes
         is_stable = inputs == self._last_inputs and self._share == 1 and mesh.is_quorate
+        # While members are missing, the share can change with time alone.
         if not is_stable or mesh.ended or silent:
             self._last_inputs = inputs
             self.count_nodes(trio.current_time())
@@ -93,38 +111,46 @@ class ClusterLimits:
 
     def _note_stream(self, peer: NodeName) -> None:
         self._connected.add(peer)
-        for former in self._reported_at.keys() - {member.name for member in self._mesh.members()}:
-            del self._reported_at[former]
+        # Forget the nodes that are no longer members.
+        for former_member in self._reported_at.keys() - {
+            member.name for member in self._mesh.members()
+        }:
+            del self._reported_at[former_member]
         self._last_inputs = None
 
     def count_nodes(self, now: float) -> None:
         """Determine this partition's share of the limits, and apply it."""
         all_members = self._mesh.members()
-        ended = self._mesh.ended
+        exited = self._mesh.ended
         silent = self._mesh.silent
-        members = [member for member in all_members if not member.is_witness]
+        proxies = [member for member in all_members if not member.is_witness]
         reachable = [
             member
-            for member in members
+            for member in proxies
             if member.state is MemberState.ALIVE and member.name not in silent
         ]
         missing = frozenset(
             member.name
-            for member in members
+            for member in proxies
             if member not in reachable
-            and member.name not in ended
+            and member.name not in exited
             and self._may_be_admitting(member, now)
         )
-        count = len(reachable) + len(missing)
-        if not self._mesh.is_quorate:  # A minority may not know all members.
-            gone = sum(member.name in ended and not member.is_live for member in members)
-            witnesses = len(all_members) - len(members)
-            count = max(count, self._mesh.count - witnesses - gone)
-        before = self._share
-        self._share = len(reachable) / count
-        owed_s = max(0.0, 1 - self._share / before) * self._unreported_s(
-            missing - self._missing, now
-        )
+
+        node_count = len(reachable) + len(missing)
+        if not self._mesh.is_quorate:
+            # A minority may not know all members, so it also uses the size of the cluster.
+            exited_count = sum(member.name in exited and not member.is_live for member in proxies)
+            witness_count = len(all_members) - len(proxies)
+            node_count = max(node_count, self._mesh.count - witness_count - exited_count)
+        previous_share = self._share
+        self._share = len(reachable) / node_count
+
+        # Members that have just gone missing have probably kept admitting requests since their
+        # last report. Estimate those, as seconds at the full rate of each limit.
+        lost_fraction = max(0.0, 1 - self._share / previous_share)
+        newly_missing = missing - self._missing
+        owed_s = lost_fraction * self._unreported_s(newly_missing, now)
         self._missing = missing
         self._limits.share_limits(
             part=self._share,
@@ -134,63 +160,83 @@ class ClusterLimits:
         )
 
     def _may_be_admitting(self, member: Member, now: float) -> bool:
-        """Return whether a member that this node does not hear may still be admitting clients."""
+        """Return whether a member that this node cannot reach may still be admitting clients."""
         if member.state is MemberState.SUSPECT:
             return True
-        if member.is_live:
+        if member.is_live:  # It is not suspected yet, but its answer is overdue.
             is_sick = Duty.AWAITED in self._mesh.fitness.given_up(member.name)
             return not (is_sick and self._mesh.is_quorate)
-        is_away = self._mesh.is_quorate and now - member.since > AWAY_S
-        return member.state is MemberState.DEAD and not is_away
+        is_long_gone = self._mesh.is_quorate and now - member.since > AWAY_S
+        return member.state is MemberState.DEAD and not is_long_gone
 
     def _unreported_s(self, missing: Collection[NodeName], now: float) -> float:
         """Return for how long the missing members have admitted clients without reporting it."""
-        times_s = [now - self._reported_at.pop(name, -math.inf) for name in missing]
-        return max((each for each in times_s if each < REPORT_GAP_S_MAX), default=0.0)
+        gaps_s = [now - self._reported_at.pop(name, -math.inf) for name in missing]
+        return max((gap_s for gap_s in gaps_s if gap_s < REPORT_GAP_S_MAX), default=0.0)
 
     def inherit(self, totals: Iterable[bytes]) -> None:
-        """Add the previous process's counts, unless a member up to 0.4.1 may send them again."""
+        """Add the totals of the previous process, after an upgrade.
+
+        They are dropped if a member runs a release up to 0.4.1, which may send them again.
+        """
         if not self._mesh.lacking(Feature.TOTALS):
             for payload in totals:
                 self._limits.receive_admitted(Payload(payload), is_total=True)
 
     def inform_newcomers(self, now: float) -> None:
         """Send the current counts to members that start after this node, once they can serve."""
-        starts = {(each.name, each.boot_id): each for each in self._mesh.members()}
-        ready = {start: each for start, each in starts.items() if each.is_live and each.synced}
+        # A member that has restarted has a new boot id, and so counts as a new member.
+        members_by_boot = {(member.name, member.boot_id): member for member in self._mesh.members()}
+        ready = {
+            boot: member
+            for boot, member in members_by_boot.items()
+            if member.is_live and member.synced
+        }
         if not any(name == self._mesh.name for name, _ in ready):
-            return
+            return  # This node is not in sync yet itself.
+
+        # The members that are ready at the first call were there before this node.
         joined_at = self._joined_at or dict.fromkeys(ready, -math.inf)
-        self._joined_at = {start: at for start, at in joined_at.items() if start in starts}
-        for start, peer in ready.items():
-            if start not in self._joined_at and peer.name in self._connected:
-                self._joined_at[start] = now
+        self._joined_at = {
+            boot: ready_at for boot, ready_at in joined_at.items() if boot in members_by_boot
+        }
+
+        for boot, peer in ready.items():
+            if boot not in self._joined_at and peer.name in self._connected:
+                self._joined_at[boot] = now
                 if self._must_inform(peer, ready.values(), now):
                     topic = TOTALS if Feature.TOTALS in peer.versions.features else ADMITTED
-                    known = self._limits.known_admitted(is_exact=False)
-                    self._mesh.best_effort.post(topic, *known, to=peer.name)
+                    totals = self._limits.known_admitted(is_exact=False)
+                    self._mesh.best_effort.post(topic, *totals, to=peer.name)
 
-    def _must_inform(self, newcomer: Member, ready: Iterable[Member], now: float) -> bool:
-        """Return whether no member with a lower name can be relied on to inform `newcomer`."""
+    def _must_inform(self, new_member: Member, ready: Iterable[Member], now: float) -> bool:
+        """Return whether it is up to this node to send the totals to a new member.
+
+        That is so if no member with a lower name can be relied on to do it.
+        """
         mesh = self._mesh
-        lower = [each for each in ready if each.name < mesh.name and each is not newcomer]
-        if mesh.lacking(Feature.TOTALS):  # Up to 0.4.1 totals add up, so only one member sends.
-            return not lower
+        lower_named = [
+            member for member in ready if member.name < mesh.name and member is not new_member
+        ]
+        # Releases up to 0.4.1 add up all totals that they receive, so only one member may send.
+        if mesh.lacking(Feature.TOTALS):
+            return not lower_named
         unreachable = {*mesh.silent, *mesh.ended}
         return all(
-            each.name in unreachable
-            or now - self._joined_at.get((each.name, each.boot_id), now) < NEWCOMER_S
-            for each in lower
+            member.name in unreachable
+            or now - self._joined_at.get((member.name, member.boot_id), now) < NEWCOMER_S
+            for member in lower_named
         )
 
     def _broadcast(self, payloads: Sequence[bytes]) -> None:
         self._mesh.best_effort.post(ADMITTED, *map(Payload, payloads))
 
     def _receive(self, sender: NodeName, payload: Payload) -> None:
-        rate_limits.ADMITTED.unpack(payload)  # Other nodes may report only whole requests.
+        # This only validates the payload: other nodes may report only whole requests.
+        rate_limits.ADMITTED.unpack(payload)
         self._limits.receive_admitted(payload)
         self._reported_at[sender] = trio.current_time()
 
     def _receive_totals(self, _sender: NodeName, payload: Payload) -> None:
-        rate_limits.ADMITTED.unpack(payload)
+        rate_limits.ADMITTED.unpack(payload)  # This only validates the payload.
         self._limits.receive_admitted(payload, is_total=True)

@@ -1,4 +1,9 @@
-"""Whether this node serves clients, for `/readyz` and for DNS answers."""
+"""Decides whether this node should get clients, for `/readyz` and for DNS answers.
+
+There are three kinds of reason against it. A closed node accepts no clients at all. A node that is
+not ready may accept them, but is drained or not yet a working voter. An unfit node is ready, but
+has a fault because of which clients should prefer other nodes.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -26,14 +31,15 @@ def why_closed(mesh: Mesh, serving: Serving) -> str:
 
 
 def why_unfit(mesh: Mesh, duty: Duty = Duty.DNS) -> str:
-    """Return why clients should use other nodes although this one is ready; empty if not.
+    """Return why clients should use other nodes although this one is ready; empty if they need not.
 
-    Upgrades do not wait for this to end, because it does not depend on the process.
+    That is so if this node is sick and has given up `duty`, while another node still performs it.
+    Upgrades do not wait for this state to end, because it does not depend on the process.
     """
-    given_up = mesh.fitness.given_up
-    if duty in given_up(mesh.name) and any(
-        each.state is MemberState.ALIVE and duty not in given_up(each.name)
-        for each in mesh.proxies()
+    duties_given_up_by = mesh.fitness.given_up
+    if duty in duties_given_up_by(mesh.name) and any(
+        member.state is MemberState.ALIVE and duty not in duties_given_up_by(member.name)
+        for member in mesh.proxies()
     ):
         return "the node leaves its clients to fitter nodes; `meshlb status` says why"
     return ""
@@ -41,21 +47,24 @@ def why_unfit(mesh: Mesh, duty: Duty = Duty.DNS) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Readiness:
-    """Says whether others may rely on this node. Each method returns a reason, or an empty text."""
+    """Says whether others may rely on this node. A `why_` method returns "" if all is well."""
 
     mesh: Mesh
     serving: Serving
     addresses: FloatingAddresses
+    """The floating addresses; their `is_away` says that an operator has drained the node."""
     voting: "NodeValues | None"
+    """This node's part in the agreement on values; None if it has none."""
     kubernetes: NodeKubernetes
     absent: AbsentAddresses
+    """The `bind` addresses that the machine does not have."""
 
     def lacks(self) -> str:
-        """Return what this node still lacks as a voter."""
+        """Return why this node cannot do its part as a voter yet."""
         return "" if self.voting is None else self.voting.lacks
 
     def why_not_ready(self) -> str:
-        """Return why others should not rely on this node when one of them stops."""
+        """Return why the other nodes should not rely on this node when one of them stops."""
         if reason := why_closed(self.mesh, self.serving):
             return reason
         if self.addresses.is_away:
@@ -69,31 +78,52 @@ class Readiness:
         return self.addresses.is_away and not (why_closed(self.mesh, self.serving) or self.lacks())
 
     def count_pools(self) -> int:
-        """Return the number of pools that have a healthy backend; 0 if no clients come here."""
+        """Return the number of pools that have a healthy backend; 0 if no clients come here.
+
+        The number helps to decide a tie: a partial partition in which both sides have a majority,
+        and one side has to stand aside.
+        """
         if self._has_lost_clients() or self.addresses.is_away:
             return 0
         pools = self.serving.plane.pools.values()
-        return sum(any(b.healthy and b.is_sticky for b in each.backends.values()) for each in pools)
+        return sum(
+            any(backend.healthy and backend.is_sticky for backend in pool.backends.values())
+            for pool in pools
+        )
 
     def _has_lost_clients(self) -> bool:
-        """Return whether the gateway or the clients' network has failed, enough to lose a tie."""
+        """Return whether the gateway or the clients' network fails badly enough to lose a tie."""
         fitness = self.mesh.fitness
         failing_checks = [
-            each for each in fitness.own_failing_checks() if each.check in CLIENT_PATH_CHECKS
+            failure
+            for failure in fitness.own_failing_checks()
+            if failure.check in CLIENT_PATH_CHECKS
         ]
         if not self.mesh.membership.ownership.other_side:
-            return bool(failing_checks)  # One side has to lose anyway.
-        # A tie that is decided again loses pins, so the restart of a network must not cause that.
-        lasting = {each.check for each in fitness.diagnoses() if each.members == (self.mesh.name,)}
-        return any(each.costs and each.check in lasting for each in failing_checks)
+            # No tie has been decided yet. One side has to lose anyway, so any failure is enough.
+            return bool(failing_checks)
+
+        # Deciding a tie again loses pins, so a brief failure, such as the restart of a network,
+        # must not cause that. It takes a failure that is diagnosed for this node alone, and that
+        # makes it give up duties.
+        diagnosed_checks = {
+            diagnosis.check
+            for diagnosis in fitness.diagnoses()
+            if diagnosis.members == (self.mesh.name,)
+        }
+        return any(
+            failure.costs and failure.check in diagnosed_checks for failure in failing_checks
+        )
 
     def explain(self) -> str:
         """Return `why_not_ready` for operators, or its cause if the node waits for Kubernetes."""
-        return (reason := self.why_not_ready()) and (self.kubernetes.lacks or reason)
+        reason = self.why_not_ready()
+        return reason and (self.kubernetes.lacks or reason)
 
     def why_unfit(self) -> str:
         """Return why clients should use other nodes although this one is ready."""
         membership = self.mesh.membership
+        # This node is on the losing side of a partial partition.
         if membership.me.stands_aside and membership.ownership.other_side:
             return "the node stands aside after a network link has failed; see `meshlb status`"
         return self.absent.why_unreachable() or why_unfit(self.mesh)

@@ -1,4 +1,8 @@
-"""Counts this node's connections by kind for a rebalance, and closes as many as requested."""
+"""Counts this node's connections by kind for a rebalance, and closes as many as requested.
+
+A rebalance evens out long-lived connections between nodes: a node closes its surplus, and the
+clients reconnect.
+"""
 
 from meshlb.cluster.rebalancing import KindCounts
 from meshlb.core.load.rebalancing import ConnectionKind
@@ -8,7 +12,11 @@ from meshlb.tunnel.surplus_closing import tunnel_kinds
 
 
 def count_kinds(serving: Serving, redis: RedisService) -> KindCounts:
-    """Return the connections other than WebSockets, of each kind that the node serves."""
+    """Count the connections other than WebSockets, of each kind that the node serves.
+
+    Returns:
+        For each kind, how many connections are open, and how many rebalances have closed so far.
+    """
     counters = serving.counters()
     listeners = serving.plane.settings.listeners
     counts = {
@@ -16,9 +24,13 @@ def count_kinds(serving: Serving, redis: RedisService) -> KindCounts:
         for kind in tunnel_kinds(listeners).values()
     }
     for protocol in ("http", "udp"):
-        if names := {each.name for each in listeners if each.protocol == protocol}:
-            theirs = (each for name, each in counters.proxy.listeners.items() if name in names)
-            counts[protocol] = sum(each.connections for each in theirs), 0
+        if listener_names := {
+            listener.name for listener in listeners if listener.protocol == protocol
+        }:
+            listener_counters = (
+                each for name, each in counters.proxy.listeners.items() if name in listener_names
+            )
+            counts[protocol] = sum(each.connections for each in listener_counters), 0
     if redis.ports:
         counts[ConnectionKind.REDIS.value] = redis.staying, redis.rebalanced
     return counts

@@ -1,6 +1,6 @@
-"""Gives the Redis port the address rules, the rate limit and the access log of a listener.
+"""Gives the Redis port the same address rules, rate limit and access log as a listener has.
 
-These features are implemented in `proxy`, which `redis` may not import.
+These features are implemented in the package `proxy`, which the package `redis` may not import.
 """
 
 import trio
@@ -17,7 +17,10 @@ from meshlb.proxy.routing.conditions import RouteConditions
 
 
 class RedisGate:
-    """The `ClientGate` of a node's Redis server."""
+    """Admits and logs the clients of the Redis port, as the server's `ClientGate`.
+
+    A `client` is an IP address, or empty if the address is unknown.
+    """
 
     def __init__(self, limits: Limits, access_logs: AccessLogs) -> None:
         """Use the limits and logs of the data plane. Call `apply` next."""
@@ -33,9 +36,9 @@ class RedisGate:
         self._networks = RouteConditions(among=settings.from_, not_among=settings.not_from)
         self._rate = connection_limit_at(REDIS_PORT, settings.limit, self._limits)
         destination = self._access_logs.at(settings.access_log)
-        form = settings.access_log_format
-        only = settings.access_log_only
-        self._log.apply(REDIS_PORT, destination, form, only)
+        log_format = settings.access_log_format
+        log_filter = settings.access_log_only
+        self._log.apply(REDIS_PORT, destination, log_format, log_filter)
 
     def has_place_for(self, client: str) -> bool:
         """Return whether `from` and `not_from` allow the client; neither allows an unknown one."""
@@ -43,9 +46,12 @@ class RedisGate:
 
     def is_within_rate(self, client: str) -> bool:
         """Count a new connection, and return whether `limit` allows it."""
-        self.remote_clients += bool(client) and not is_loopback(client)
-        rate = self._rate
-        return rate is None or rate.admit(key_of_address(client.encode()), trio.current_time())
+        if client and not is_loopback(client):
+            self.remote_clients += 1
+        rate_limit = self._rate
+        return rate_limit is None or rate_limit.admit(
+            key_of_address(client.encode()), trio.current_time()
+        )
 
     def log(self, line: ConnectionLine) -> None:
         """Log a connection that has ended, or was refused."""

@@ -1,6 +1,7 @@
 """Runs this node's Redis server, and connects its keys and its pub/sub to the cluster.
 
-Redis clients are served only while the mesh carries the messages that they publish.
+Redis clients are served only while the node is in the cluster, whose mesh of connections carries
+the messages that they publish.
 """
 
 from collections import Counter
@@ -36,12 +37,13 @@ ABILITIES: Final = ("redis", "subscribers", "redis_state")
 
 
 class RedisService:
-    """The Redis server of this node, during one membership.
+    """The Redis server of this node; if none is configured, the methods do nothing.
 
     Attributes:
-        ports: the sockets to which Redis clients connect; empty if the node serves none.
-        counters: the numbers of messages, by what happened to them.
-        floating: the floating addresses of the cluster.
+        ports: the listening sockets for Redis clients; empty if the node serves none.
+        address: the address of that socket; None if there is none.
+        counters: the numbers of pub/sub messages, by what happened to them.
+        floating: the floating addresses (virtual IPs) of the cluster.
     """
 
     _server: "RedisServer | None" = None
@@ -58,9 +60,13 @@ class RedisService:
         *,
         gate: RedisGate,
     ) -> None:
-        """Subscribe to the broadcasts and peers of `mesh`; `values` is None to store none.
+        """Create the server, and subscribe to the broadcasts and the peers of `mesh`.
 
-        Call `use` before `open`: it brings the password, TLS and the address rules.
+        Call `use` before `open`, to set the password, TLS and the address rules.
+
+        Args:
+            port: the listening socket; None if the node serves no Redis clients.
+            values: the replicated store for Redis keys; None if clients cannot store any.
         """
         self.ports: Sequence[socket] = ()
         self.counters = PubsubCounters()
@@ -73,7 +79,7 @@ class RedisService:
         self.ports = (port,)
         self.address = address_of(port)
         self._may_begin = trio.Event()
-        self._hub = hub = Hub(mesh.best_effort.post)
+        self._hub = hub = Hub(mesh.best_effort.post)  # The hub routes pub/sub messages.
         self.counters = hub.counters
         self._gate = gate
         self._server = RedisServer(hub, values, reactor=reactor, password=None, gate=gate)
@@ -83,13 +89,15 @@ class RedisService:
         mesh.best_effort.watch(opened=hub.opened, closed=hub.closed)
         self._mesh = mesh
         self._has_duty = True
+        """False while this node is sick, and leaves the Redis clients to other nodes."""
         mesh.fitness.watch(self._fitness_changed)
 
     def _fitness_changed(self) -> None:
-        has_duty = Duty.REDIS not in self._mesh.fitness.given_up(self._mesh.name)
-        if self._server is not None and has_duty != self._has_duty:
-            self._has_duty = has_duty
-            self._server.prefer_other_nodes(not has_duty, self.floating)
+        """Begin or stop asking clients to reconnect elsewhere, if this node is or was sick."""
+        is_fit = Duty.REDIS not in self._mesh.fitness.given_up(self._mesh.name)
+        if self._server is not None and is_fit != self._has_duty:
+            self._has_duty = is_fit
+            self._server.prefer_other_nodes(not is_fit, self.floating)
 
     @property
     def keyspace(self) -> "Keyspace | None":
@@ -109,16 +117,17 @@ class RedisService:
                 await self._server.run(*self.ports)
 
     def open(self, state: dict[str, Any] | None = None) -> None:
-        """Accept clients, as the node is ready; `state` is that of the previous service, if any."""
+        """Accept clients, now that the node is ready; `state` is that of the previous service."""
         if self._server is None:
             return
         if state is not None:
             from meshlb.redis.upgrade import shared_state
 
             shared_state.restore(self._server.counters, state)
-            # Releases up to 0.6.1 do not tell the clients apart.
+            # Releases up to 0.6.1 do not count remote clients separately, so take all clients.
             self._gate.remote_clients = state.get("remote_clients", self.accepted)
             for name, count in state.get("messages", {}).items():
+                # Another release may have other counters.
                 if hasattr(self.counters, name):
                     setattr(self.counters, name, count)
         self._may_begin.set()
@@ -126,13 +135,15 @@ class RedisService:
     def use(self, settings: PubsubSettings | None, secrets: NodeSecrets) -> None:
         """Apply the settings and the secrets, also to connected clients."""
         if (server := self._server) is not None and settings is not None:
+            # If a bug interrupts the change, the server repeats it before it admits a client.
             server.finish_change = lambda: self.use(settings, secrets)
             try:
                 self._gate.apply(settings)
                 server.review_addresses()
                 server.use_tls(secrets.redis_tls)
             except Exception:
-                if secrets.redis_password is not None:  # Its removal waits for the other rules.
+                # Set a password even so. But do not remove one until the other rules are in force.
+                if secrets.redis_password is not None:
                     server.use_password(secrets.redis_password, secrets.earlier_password)
                 raise
             server.use_password(secrets.redis_password, secrets.earlier_password)
@@ -141,10 +152,12 @@ class RedisService:
     async def rest(
         self, abilities: Collection[str], *, timeout_s: float
     ) -> "Sequence[ParkedClient]":
-        """Disconnect all clients: they connect again, and wait for the next process.
+        """Stop serving for an upgrade, and park the clients that the next process can take over.
+
+        The other clients are disconnected: they connect again, and wait for the next process.
 
         Args:
-            abilities: the `ABILITIES` of that process.
+            abilities: the `ABILITIES` of the next process.
 
         Returns:
             The clients whose connections can be moved, see `RedisServer.rest`.
@@ -166,16 +179,16 @@ class RedisService:
             return None
         from meshlb.redis.upgrade import shared_state
 
-        own = {"messages": asdict(self.counters), "remote_clients": self.remote_clients}
-        return shared_state.state_of(self._server.counters) | own
+        service_state = {"messages": asdict(self.counters), "remote_clients": self.remote_clients}
+        return shared_state.state_of(self._server.counters) | service_state
 
     def adopt(self, clients: Iterable[tuple[socket, dict[str, Any]]]) -> None:
-        """Continue to serve clients that `rest` has returned, here or in the previous process."""
+        """Continue to serve the clients that `rest` has parked, here or in the previous process."""
         if self._server is not None:
             self._server.adopt(clients)
             return
         for sock, _ in clients:
-            sock.close()  # They have to connect elsewhere: this node no longer serves any.
+            sock.close()  # This node no longer serves Redis, so they have to connect elsewhere.
 
     async def close(self, *, timeout_s: float) -> None:
         """Disconnect all clients and refuse new ones, so that they connect to another node."""
@@ -211,7 +224,7 @@ class RedisService:
 
     @property
     def denied(self) -> Counter[Reason]:
-        """The clients that `from`, `not_from`, `limit` or `tls` have refused."""
+        """How many clients the options `from`, `not_from`, `limit` and `tls` have refused."""
         return Counter() if self._server is None else self._server.counters.denied
 
     @property

@@ -1,8 +1,12 @@
 """Delays the requests of a room that has moved, until its old server has had time to save.
 
-Suppose a document moves from s1 to s2. s1 saves it a moment after its editors have left, and if s2
-loaded it before that, edits would be lost. So each node notes when it has seen the pin change, and
-holds back the answers to the room's claims; `core.affinity.room_gate` makes every process ask.
+A room is a session that many clients share, such as a document. Suppose a document moves from s1 to
+s2. s1 saves it a moment after its editors have left, and if s2 loaded it before that, edits would
+be lost.
+
+So each node notes when it has seen the room's pin (stick-table entry) change. Before a process
+follows a moved pin, it claims the pin once more (see `core.affinity.room_gate`), and this module
+holds back the answer to that claim until the wait is over.
 
 Spec: protocol/spec/pins.md, "Shared keys".
 """
@@ -28,12 +32,14 @@ from meshlb.upstream.backend import Backend, is_endpoint
 REVIEW_EVERY_S: Final = 0.1
 
 HELD_MAX: Final = 32_768
-"""The most claims that wait, including those whose clients have left; a further one gets 503.
-It is half of a worker's `CLAIMS_WAITING_MAX`, so that other sessions can still begin."""
+"""The most claims that are held, including those whose clients have left; further ones get 503.
+
+It is half of a worker's `CLAIMS_WAITING_MAX`, so that other sessions can still begin.
+"""
 
 
 class _HeldClaims(NamedTuple):
-    """The claims of one room, with the proposal and the outcome of the first."""
+    """The callbacks of one room's held claims, with the proposal and the pin of the first claim."""
 
     proposal: Proposal
     pin: Pin
@@ -44,59 +50,76 @@ class RoomWaits:
     """The rooms that have just moved, and the claims that wait for them at this node."""
 
     def __init__(self, plane: DataPlane) -> None:
-        """Store the data plane of this process; the caller runs `run`."""
+        """Store the data plane of this process; the caller has to start `run`."""
         self._plane = plane
         self._table = plane.table
         self._left: dict[SessionKey, dict[BackendName, Departure]] = {}
+        """For each room that has just moved, the wait for each backend that it has left."""
         self._held: dict[SessionKey, _HeldClaims] = {}
         self._held_count = 0
         self._watched_since = math.inf
+        """Since when this process has seen pins change, by the stick table's clock."""
         self._has_work = trio.Event()
 
     def note_move(self, key: SessionKey, old: Pin, new: Pin) -> None:
-        """Begin a wait if a room leaves a server."""
+        """Begin a wait if this change of a pin takes a room away from a server."""
         pool = self._plane.pools.get(old.pool)
+        # `wait_s` is 0 in a pool without rooms. A load-balancer cookie identifies one client.
         if pool is None or not (wait_s := pool.chooser.gate.wait_s) or old.by is KeySource.COOKIE:
             return
         now = self._table.now()
+        # No server is left if the pin had expired, or if it only named a pool of a split.
         if old.backend == new.backend or not old.is_live(now) or pool_named_by(old.backend):
             return
-        server: Backend | None = pool.backends.get(old.backend)
+
+        old_server: Backend | None = pool.backends.get(old.backend)
         if is_endpoint(old.backend):
-            by_code = {each.code: each for b in pool.backends.values() for each in b.endpoints}
-            server = by_code.get(old.backend)
-            target = by_code.get(new.backend)
+            # This is the room's second pin, to one address of a backend that has several.
+            endpoints_by_code = {
+                endpoint.code: endpoint
+                for backend in pool.backends.values()
+                for endpoint in backend.endpoints
+            }
+            old_server = endpoints_by_code.get(old.backend)
+            new_server = endpoints_by_code.get(new.backend)
             if (
-                server is not None
-                and target is not None
-                and server.configured_backend is not target.configured_backend
+                old_server is not None
+                and new_server is not None
+                and old_server.configured_backend is not new_server.configured_backend
             ):
-                return  # The room has waited when it changed its backend.
-        address = None if server is None else server.address
+                return  # The room has already waited when its first pin changed the backend.
+
+        address = None if old_server is None else old_server.address
         self._left.setdefault(key, {})[old.backend] = Departure(now + wait_s, address)
         self._has_work.set()
 
     def left_s(self, name: BackendName) -> float:
-        """Return how long the last room that has left a backend of this name still waits."""
-        ends = (left[name].until for left in self._left.values() if name in left)
-        return max(0.0, max(ends, default=0.0) - self._table.now())
+        """Return the longest remaining wait of the rooms that have left a backend of this name."""
+        deadlines = (
+            by_backend[name].until for by_backend in self._left.values() if name in by_backend
+        )
+        return max(0.0, max(deadlines, default=0.0) - self._table.now())
 
     def claim(
         self, agree: Callable[[Proposal, OnClaimed], None], proposal: Proposal, on_done: OnClaimed
     ) -> None:
-        """Claim a shared key with `agree`, and call `on_done` once the room may open."""
-        only_asks = not (proposal.moved_from or proposal.by_hash)
-        if only_asks and (pin := self._renewed_pin(proposal)) is not None:
+        """Claim a room's pin, and call `on_done` once the room may open; `agree` sends a claim."""
+        # A claim that neither moves the room nor has a free choice of backend only asks whether the
+        # wait is over. If the pin is known here, the cluster need not be asked.
+        is_only_checking = not (proposal.moved_from or proposal.by_hash)
+        if is_only_checking and (pin := self._renewed_pin(proposal)) is not None:
             self._answer(proposal, on_done, pin)
         else:
             agree(proposal, partial(self._answer, proposal, on_done))
 
     def _renewed_pin(self, proposal: Proposal) -> Pin | None:
+        """Return the key's live pin, after postponing its expiry; None if it has none."""
         if (pin := self._table.look_up(proposal.key, self._table.now())) is not None:
             self._table.touch(proposal.key, pin, proposal.ttl_s)
         return pin
 
     def _answer(self, proposal: Proposal, on_done: OnClaimed, pin: Pin | NoQuorumError) -> None:
+        """Pass the outcome of a claim to `on_done`, or hold it back while the room has to wait."""
         if not (isinstance(pin, Pin) and self._departures(proposal, pin)):
             on_done(pin)
         elif self._held_count >= HELD_MAX:
@@ -110,14 +133,15 @@ class RoomWaits:
     def _departures(self, proposal: Proposal, pin: Pin) -> list[Departure]:
         """Return the waits that keep a room from opening at the backend of `pin`."""
         now = self._table.now()
-        left = self._left.get(proposal.key, {})
-        found = [each for name, each in left.items() if name != pin.backend]
+        by_backend = self._left.get(proposal.key, {})
+        departures = [departure for name, departure in by_backend.items() if name != pin.backend]
         if (pool := self._plane.pools.get(proposal.pool)) is not None:
-            found += pool.chooser.gate.departures(pin, now)
-            # After a start or an upgrade, only the pin says when it has moved.
+            departures += pool.chooser.gate.departures(pin, now)
+            # After a start or an upgrade, this process has not seen the move, so it takes the time
+            # from the pin. A pin whose epoch is above 0 has been moved.
             if pin.epoch and (moved_at := pin.stamp_ms / MS_PER_S) < self._watched_since:
-                found.append(Departure(moved_at + pool.chooser.gate.wait_s))
-        return [each for each in found if each.until > now]
+                departures.append(Departure(moved_at + pool.chooser.gate.wait_s))
+        return [departure for departure in departures if departure.until > now]
 
     async def run(self) -> None:
         """Answer claims whose wait is over, until cancelled."""
@@ -133,26 +157,32 @@ class RoomWaits:
                 self._has_work = trio.Event()
 
     def _review(self) -> dict[Address, list[Departure]]:
-        """End the waits that are over, and return the servers to probe for the others."""
-        unprobed: dict[Address, list[Departure]] = {}
+        """Answer the claims whose wait is over, and forget the waits that have ended.
+
+        Returns:
+            The waits that still hold claims back and have not been probed, by the old server's
+                address.
+        """
+        to_probe: dict[Address, list[Departure]] = {}
         for key, held in list(self._held.items()):
-            pin = self._renewed_pin(held.proposal) or held.pin  # It may have moved again.
+            pin = self._renewed_pin(held.proposal) or held.pin  # The room may have moved again.
             if not (departures := self._departures(held.proposal, pin)):
                 self._held_count -= len(held.callbacks)
                 call_each("rooms", self._held.pop(key).callbacks, pin)
-            for each in departures:
-                if each.unprobed is not None:
-                    unprobed.setdefault(each.unprobed, []).append(each)
-                    each.unprobed = None
+            for departure in departures:
+                if departure.unprobed is not None:
+                    to_probe.setdefault(departure.unprobed, []).append(departure)
+                    departure.unprobed = None
+
         now = self._table.now()
-        for key, left in list(self._left.items()):
-            if all(each.until <= now for each in left.values()):
+        for key, by_backend in list(self._left.items()):
+            if all(departure.until <= now for departure in by_backend.values()):
                 del self._left[key]
-        return unprobed
+        return to_probe
 
 
 async def _probe(address: Address, departures: list[Departure]) -> None:
-    """End the waits for a server that has crashed, and so saves nothing."""
+    """End these waits if their server refuses connections: it has crashed, so it saves nothing."""
     if await refuses(address):
-        for each in departures:
-            each.until = 0.0
+        for departure in departures:
+            departure.until = 0.0

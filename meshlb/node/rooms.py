@@ -1,13 +1,14 @@
 """Keeps the connections of each room at the backend of its pin, in all processes of a node.
 
-A room is a session key that many clients share. Suppose that its pin moves from s1 to s2 while two
-WebSockets are open at s1: the next client would be alone at s2. So each process reports where its
-connections are (`tunnel.room_register`). This module compares a room with its pin whenever either
-changes, and has the connections closed that are *apart*: at another backend than the pin's. Without
-`shared`, it only counts them.
+A room is a session key that many clients share, and its pin is its entry in the stick table.
+Suppose that the pin moves from s1 to s2 while two WebSockets are open at s1: the next client would
+be alone at s2. So each process reports where its connections are (`tunnel.room_register`). This
+module compares a room's connections with its pin whenever either changes, and has the misplaced
+ones closed: those at another backend than the pin's. If the sticky rule is not marked `shared`, it
+only counts them.
 
-It also keeps the pins of these rooms alive, and claims a pin again that has expired in spite of
-that, as after a long stall.
+It also keeps the pins of these rooms alive. If a pin has expired in spite of that, as after a long
+stall, it claims the pin again.
 
 Decision: docs/adr/0087-connections-follow-a-shared-pin.md.
 """
@@ -36,13 +37,13 @@ from meshlb.upstream.pool import Among
 from meshlb.wire.messages import Rank
 
 GATHER_S: Final = 0.02
-"""How long changes are collected, so that a storm of clients causes few rounds."""
+"""How long changes are collected, so that a storm of clients causes few rounds of reviews."""
 
 REPEAT_S: Final = 0.25
 """How often a room is reviewed while it has connections to close, or no agreed pin."""
 
 ROOMS_PER_TURN_MAX: Final = 128
-"""The most rooms that are reviewed before other tasks get their turn."""
+"""The most rooms that are reviewed before other tasks may run."""
 
 LOG_EVERY_S: Final = 10.0
 
@@ -50,41 +51,48 @@ log = structlog.get_logger()
 
 
 class RoomProcess(Protocol):
-    """This process, a worker or an earlier process."""
+    """A process with connections: this one, a worker, or an old one left from an upgrade."""
 
     def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
-        """Close its connections of these rooms and backends; a lost command is repeated."""
+        """Close its connections of these rooms at these backends; a lost command is repeated."""
 
 
 _Room: TypeAlias = dict[tuple[RoomProcess, RoomBackend], int]
-"""The number of connections that each process has at each room backend."""
+"""One room's connections: how many each process has at each backend."""
 
 
 class Rooms:
     """The rooms that have connections at this node."""
 
     def __init__(self, plane: DataPlane) -> None:
-        """Store the data plane of this process; the caller runs `run`."""
+        """Store the data plane of this process; the caller has to start `run`."""
         self._plane = plane
         self._register = plane.tunnels.rooms
+        """The register of this process's own connections to rooms."""
         self._rooms: dict[SessionKey, _Room] = {}
         self.waits = RoomWaits(plane)
         self._writing: set[tuple[RoomProcess, RoomBackend]] = set()
+        """Where a request that may be saving a room has no response yet."""
         self._apart: dict[SessionKey, _Room] = {}
+        """The misplaced connections that the last review of each room has found."""
         self._due: set[SessionKey] = set()
+        """The rooms to review in the next round."""
         self._unsettled: set[SessionKey] = set()
+        """The rooms to review again at `_repeat_at`, even if nothing changes."""
         self._claiming: set[SessionKey] = set()
         self._key_secret = b""
         self._void: dict[SessionKey, bytes] = {}
         """The rooms whose keys were hashed with an earlier secret, each with that secret."""
         self._stored: Callable[[SessionKey], Pin | None] = lambda key: None
-        self._renew_at = self._repeat_at = math.inf
+        self._renew_at = math.inf
+        """When all rooms are reviewed next, which renews their pins."""
+        self._repeat_at = math.inf
         self._log_at = -math.inf
         self._has_news = trio.Event()
         self._register.on_news = self._wake
 
     def follow(self, store: LmdbPins | None) -> None:
-        """Follow the pins in `store`; with None, release the store."""
+        """Watch the pins in `store` for moves; with None, stop reading the store."""
         self._stored = (lambda key: None) if store is None else store.get
         if store is not None:
             store.buckets.on_moved = self._note_move
@@ -92,44 +100,59 @@ class Rooms:
 
     def connections_of(self, key: SessionKey) -> Counter[BackendName]:
         """Return how many connections of a room are at each backend."""
-        found = Counter[BackendName]()
+        counts = Counter[BackendName]()
         for (_, room_backend), count in self._rooms.get(key, {}).items():
-            found[room_backend.backend] += count
-        return found
+            counts[room_backend.backend] += count
+        return counts
 
     def writing_at(self, backends: Collection[BackendId]) -> set[int]:
-        """Return the `position_of` each room that has an unanswered write at these backends."""
-        return {position_of(at.key) for _, at in self._writing if (at.pool, at.backend) in backends}
+        """Return the rooms that have a write without a response at these backends.
+
+        Each room is represented by the first two bytes of its key; see `position_of`.
+        """
+        return {
+            position_of(room_backend.key)
+            for _, room_backend in self._writing
+            if (room_backend.pool, room_backend.backend) in backends
+        }
 
     def apart(self) -> list[tuple[PoolName, KeyRule, int]]:
-        """Return how many connections are apart from their pins, for each pool and rule."""
-        found = Counter[tuple[PoolName, str]]()
+        """Return how many connections are misplaced, for each pool and sticky rule."""
+        counts = Counter[tuple[PoolName, str]]()
         for room in self._apart.values():
             for (_, room_backend), count in room.items():
-                found[room_backend.pool, room_backend.rule] += count
+                counts[room_backend.pool, room_backend.rule] += count
         find_rule = self._register.find_rule
-        return [(of[0], rule, count) for of, count in found.items() if (rule := find_rule(*of))]
+        return [
+            (pool_and_label[0], rule, count)
+            for pool_and_label, count in counts.items()
+            if (rule := find_rule(*pool_and_label))
+        ]
 
     # Changes
 
     def receive(self, process: RoomProcess, report: RoomReport) -> None:
-        """Note where the connections of `process` are.
+        """Apply a report of `process` on where its connections are.
 
         Raises:
             ValueError: the report is malformed.
         """
         if not all(
-            n >= 0 and 0 < room_backend.ttl_s <= LIFETIME_S_MAX for room_backend, n in report.rows
+            count >= 0 and 0 < room_backend.ttl_s <= LIFETIME_S_MAX
+            for room_backend, count in report.rows
         ):
             raise ValueError("a number in the report of rooms is out of range")
-        known = self._rooms.values() if report.is_first else ()
-        gone = [
+
+        # A first report replaces all that the process has reported before: set those counts to 0.
+        rooms_to_reset = self._rooms.values() if report.is_first else ()
+        zero_rows = [
             (room_backend, 0)
-            for room in known
+            for room in rooms_to_reset
             for holder, room_backend in room
             if holder is process
         ]
-        for room_backend, count in (*gone, *report.rows):
+
+        for room_backend, count in (*zero_rows, *report.rows):
             room = self._rooms.setdefault(room_backend.key, {})
             room[process, room_backend] = count
             self._writing.discard((process, room_backend))
@@ -143,7 +166,7 @@ class Rooms:
         self._writing.update((process, room_backend) for room_backend in report.writing)
 
     def review_all(self, among: Among = None) -> None:
-        """Review all rooms soon, or those of some pools."""
+        """Review soon the rooms of the pools in `among`; all rooms if it is None."""
         self._due.update(self._apart)
         for key, room in self._rooms.items():
             if among is None or any(room_backend.pool in among for _, room_backend in room):
@@ -151,19 +174,26 @@ class Rooms:
                 self._wake()
 
     def note_key_secret(self, secret: bytes) -> None:
-        """Note the secret of session keys; with another one, each room gets another pin."""
+        """Note the secret that hashes session keys; a new secret gives each room another key."""
         if secret != self._key_secret:
-            used = dict.fromkeys(self._rooms, self._key_secret) | self._void
-            self._void = {key: each for key, each in used.items() if each != secret}
+            secret_by_room = dict.fromkeys(self._rooms, self._key_secret) | self._void
+            self._void = {
+                key: room_secret
+                for key, room_secret in secret_by_room.items()
+                if room_secret != secret
+            }
             self._key_secret = secret
             self.review_all()
 
     def _note_move(self, key: SessionKey, old: Pin, new: Pin) -> None:
-        with Contained("rooms"):  # The store is in the middle of a write.
+        # The store is in the middle of a write, so no exception may escape from here.
+        with Contained("rooms"):
             self.waits.note_move(key, old, new)
-        for each in (key, endpoint_key(key)) if self._rooms else ():
-            if each in self._rooms:
-                self._due.add(each)
+        # The pin may also be a room's second pin, to one address of its backend. `endpoint_key`
+        # maps the keys of the two pins to each other.
+        for room_key in (key, endpoint_key(key)) if self._rooms else ():
+            if room_key in self._rooms:
+                self._due.add(room_key)
                 self._wake()
 
     def _wake(self) -> None:
@@ -180,18 +210,21 @@ class Rooms:
             with trio.move_on_at(min(self._renew_at, self._repeat_at)):
                 await self._has_news.wait()
             await trio.sleep(GATHER_S)
+
             self._collect_due()
             self._has_news = trio.Event()
             due = list(self._due)
             self._due = set()
             for start in range(0, len(due), ROOMS_PER_TURN_MAX):
-                if self._plane.table.is_paused:  # If the upgrade fails, `review_all` follows.
+                # The stick table pauses for an upgrade. If that fails, `review_all` is called.
+                if self._plane.table.is_paused:
                     break
                 self._review_some(due[start : start + ROOMS_PER_TURN_MAX])
                 await trio.lowlevel.checkpoint()
 
     def _collect_due(self) -> None:
-        if not self._plane.table.is_paused:  # Otherwise the next process gets the reports.
+        """Apply this process's own reports, and add the rooms whose timer has run out to `_due`."""
+        if not self._plane.table.is_paused:  # In an upgrade, the next process gets the reports.
             for report in self._register.take_reports():
                 self.receive(self._plane.room_connections, report)
         if trio.current_time() >= self._renew_at:
@@ -203,37 +236,43 @@ class Rooms:
             self._repeat_at = math.inf
 
     def _review_some(self, keys: Sequence[SessionKey]) -> None:
-        orders: dict[RoomProcess, list[RoomBackend]] = {}
+        """Review these rooms, and tell the processes to close their misplaced connections."""
+        to_close: dict[RoomProcess, list[RoomBackend]] = {}
         for key in keys:
             self._apart.pop(key, None)
-            with Contained("rooms") as review:
-                apart = key in self._rooms and self._review(key, self._rooms[key])
-            if review.has_failed:
+            with Contained("rooms") as containment:
+                misplaced = key in self._rooms and self._review(key, self._rooms[key])
+            if containment.has_failed:
                 self._repeat(key)
-            elif apart:
-                self._apart[key] = apart
-                for process, room_backend in apart:
+            elif misplaced:
+                self._apart[key] = misplaced
+                for process, room_backend in misplaced:
                     if self._register.is_shared(room_backend.pool, room_backend.rule):
-                        orders.setdefault(process, []).append(room_backend)
+                        to_close.setdefault(process, []).append(room_backend)
                         self._repeat(key)
                         self._log_closing(room_backend)
-        for process, room_backends in orders.items():
+
+        for process, room_backends in to_close.items():
             for start in range(0, len(room_backends), ROWS_MAX):
                 process.close_rooms(room_backends[start : start + ROWS_MAX])
 
     def _review(self, key: SessionKey, room: _Room) -> _Room:
-        """Keep the pin of a room alive, and return the connections that are apart from it."""
-        table, (_, room_backend) = self._plane.table, max(room, key=room.__getitem__)
+        """Keep the pin of a room alive, and return the room's misplaced connections."""
+        table = self._plane.table
+        # The backend with the most connections in one process stands for the room.
+        _, room_backend = max(room, key=room.__getitem__)
         self._plane.tunnels.renew_pins(key, room_backend.ttl_s)
         self._renew_at = min(
             self._renew_at, trio.current_time() + room_backend.ttl_s / RENEWALS_PER_TTL
         )
+
         pin = table.look_up(key, table.now())
         stored = self._stored(key)
         rule = self._register.find_rule(room_backend.pool, room_backend.rule)
         if pin is None and rule is not None and rule.is_shared:
             if stored is not None and stored.is_tombstone:
-                return dict(room)
+                return dict(room)  # The room was unpinned, so all its connections are misplaced.
+            # The pin has expired, so pin the room again to where its connections are.
             self._claim_again(
                 Proposal(
                     key,
@@ -241,15 +280,22 @@ class Rooms:
                     room_backend.backend,
                     rule.kind.recorded_as,
                     rule.ttl_s,
-                    None,
+                    None,  # No maximum age.
                 )
             )
         elif pin is not None and pin.rank is Rank.PROVISIONAL and pin != stored:
-            self._repeat(key)  # A local pin ends without a change in the store.
-        return {each: count for each, count in room.items() if self._is_apart(each[1], pin)}
+            # This pin was made here without agreement, and is not in the store. So no change in
+            # the store will announce its end.
+            self._repeat(key)
+        return {
+            (process, room_backend): count
+            for (process, room_backend), count in room.items()
+            if self._is_apart(room_backend, pin)
+        }
 
     def _claim_again(self, proposal: Proposal) -> None:
-        self._repeat(key := proposal.key)
+        key = proposal.key
+        self._repeat(key)
         if key not in self._claiming:
             self._claiming.add(key)
             try:
@@ -267,27 +313,30 @@ class Rooms:
             room_backend.key in self._void
             or self._register.find_rule(room_backend.pool, room_backend.rule) is None
         ):
-            # It may get another key.
+            # The secret or the sticky rule has changed, so a new client may get another key.
             return self._register.is_shared(room_backend.pool, room_backend.rule)
         if pin is None:
             return False
         if pin.backend != room_backend.backend:
             return True
+
         pool = self._plane.pools.get(room_backend.pool)
         table = self._plane.table
         if pool is None or (backend := pool.backends.get(room_backend.backend)) is None:
-            return False  # The next client moves the pin, if there is one.
+            return False  # The backend is gone. If another client comes, it moves the pin.
         if str(backend.address) != room_backend.address:
-            return True
-        of_ip = (
+            return True  # The backend has kept its name, but has a new address.
+
+        # At a backend with several IP addresses, a second pin says which of them has the room.
+        endpoint_pin = (
             table.look_up(endpoint_key(room_backend.key), table.now())
             if backend.has_many_endpoints
             else None
         )
         return (
-            of_ip is not None
+            endpoint_pin is not None
             and bool(room_backend.ip)
-            and of_ip.backend != code_of(room_backend.ip)
+            and endpoint_pin.backend != code_of(room_backend.ip)
         )
 
     def _repeat(self, key: SessionKey) -> None:

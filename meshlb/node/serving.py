@@ -2,10 +2,10 @@
 
 The rest of the node calls `Serving` and its parts, and need not know whether there are workers.
 `Serving` starts and drains the data planes, applies changes to all of them, and adds up their
-counters. Its attributes lead to everything else that concerns all processes.
+counters. Its attributes are the other components that act on all processes.
 
-An *earlier process* is one from before an upgrade that lingers to serve connections which could not
-move. A *room* is all clients of one shared session key, which must be at the same backend.
+After a hot upgrade, earlier processes may linger to serve the connections that could not move. A
+room is a session whose key many clients share, all of which must be at the same backend.
 """
 
 import os
@@ -65,9 +65,9 @@ class Serving:
 
     Attributes:
         plane: the data plane of this process; the states of its backends apply to all workers.
-        on_found: called with a pool whose name resolves to new backends, and with these.
+        on_found: called with a pool, and with the new backends that discovery has found for it.
         earlier: the processes that still have connections from before an upgrade.
-        rooms: makes the connections of all processes follow their shared pins.
+        rooms: closes the connections of a room, in all processes, when the room moves.
         accepting_processes: the number of processes that accept TCP clients.
         processes: the number of all processes with a data plane.
         backend_counts: the requests and tunnels that all processes have at each backend.
@@ -78,7 +78,10 @@ class Serving:
     """
 
     def __init__(self, plane: DataPlane, workers: Supervisor) -> None:
-        """Store the dependencies; `run` starts to serve. `plane` has the role set by `workers`."""
+        """Store the dependencies; `run` starts to serve.
+
+        `plane` must have been created with the role that `workers` gives this process.
+        """
         self.plane = plane
         self.on_found: Callable[[Pool, Sequence[Backend]], None] = lambda pool, new: None
         self.accepting_processes = workers.size or 1
@@ -86,6 +89,8 @@ class Serving:
         self._workers = workers
         self._planes = planes = DataPlanes(plane, workers)
         self._merges_names = True
+        """Whether a room's name is the same room under all sticky rules; see `merge_names`."""
+
         self.earlier = EarlierProcesses(plane)
         self.rooms = Rooms(plane)
         workers.on_rooms = self.earlier.on_rooms = self.rooms.receive
@@ -123,7 +128,11 @@ class Serving:
         may_listen: trio.Event,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled; `started` once all addresses are bound. See `DataPlane.run`."""
+        """Serve until cancelled; see `DataPlane.run`.
+
+        `task_status.started` is called once all addresses are bound. Clients are accepted only
+        after the caller has set `may_listen`.
+        """
         plane_may_listen = trio.Event()
 
         async def serve(*, task_status: trio.TaskStatus[None]) -> None:
@@ -137,9 +146,10 @@ class Serving:
             nursery.start_soon(keep_running, "rooms", self.rooms.run)
             nursery.start_soon(keep_running, "rooms", self.rooms.waits.run)
             task_status.started()
+
             await may_listen.wait()
             await self._workers.ready.wait()
-            self._planes.notify(MergeNames(self._merges_names))  # See `begin_unmerged`.
+            self._planes.notify(MergeNames(self._merges_names))  # This undoes `begin_unmerged`.
             plane_may_listen.set()
             await self.plane.accepting.wait()
             self._workers.open()
@@ -169,89 +179,111 @@ class Serving:
         }
 
     def precedences(self) -> dict[PoolName, tuple[int, bool]]:
-        """Return, for each pool, the precedence of the backends where new sessions start."""
+        """Return, for each pool, the precedence of the backends that get its new sessions.
+
+        A precedence is the backup tier (0: not a backup), and whether they are in another zone.
+        """
         return {pool.name: pool.chooser.balancer.first for pool in self.plane.pools.values()}
 
     def backend(self, pool: PoolName, name: BackendName) -> Backend | None:
         """Return the backend with this name, or None if it is not configured here."""
-        known = self.plane.pools.get(pool)
-        return None if known is None else known.backends.get(name)
+        found_pool = self.plane.pools.get(pool)
+        return None if found_pool is None else found_pool.backends.get(name)
 
     def idle_upstreams(self) -> int:
-        """Return the number of this process' idle connections, which takes a scan of all pools."""
+        """Return the number of this process's idle backend connections, by a scan of all pools."""
         return sum(backend.idle_count for _, backend in self.backends())
 
     def counters(self) -> WorkerCounters:
         """Return the counters of all processes that serve clients, without `idle_upstreams()`."""
-        own = WorkerCounters(
+        own_counters = WorkerCounters(
             self.plane.stats.counters,
             tunnels=len(self.plane.tunnels),
             websockets=self.plane.tunnels.websockets,
             tunnels_of=self.plane.surplus.counts(),
         )
-        others = []
+        other_counters = []
         if self._workers.size:
-            others.append(self._workers.counters())
+            other_counters.append(self._workers.counters())
+        # The counts of earlier processes stay in the sum after they have ended.
         if self.earlier.has_had_any:
-            others.append(self.earlier.counters())
-        return total([own, *others]) if others else own
+            other_counters.append(self.earlier.counters())
+        return total([own_counters, *other_counters]) if other_counters else own_counters
 
     def listener_counters(self, name: str) -> list[ListenerCounters]:
         """Return a listener's `raw_counters` in each running process, without adding them up."""
         counters = (
             self.plane.stats.raw_counters,
-            *(slot.counters.proxy for slot in self._workers.slots),
+            *(worker.counters.proxy for worker in self._workers.slots),
         )
-        return [each.listeners[name] for each in counters if name in each.listeners]
+        return [
+            process_counters.listeners[name]
+            for process_counters in counters
+            if name in process_counters.listeners
+        ]
 
     @property
     def pids(self) -> list[int]:
         """The ids of this process and of its workers."""
-        return [os.getpid(), *(slot.pid for slot in self._workers.slots if slot.pid)]
+        return [os.getpid(), *(worker.pid for worker in self._workers.slots if worker.pid)]
 
     @property
     def loop_lags(self) -> list[LoopLag]:
-        """The lags of this process and of its workers."""
-        return [own_lag, *(slot.lag for slot in self._workers.slots)]
+        """The event-loop lags of this process and of its workers."""
+        return [own_lag, *(worker.lag for worker in self._workers.slots)]
 
     @property
     def workers(self) -> tuple[WorkerView, ...]:
         """The workers; empty if this process serves all clients itself."""
         return tuple(
             WorkerView(
-                number=slot.number,
-                pid=slot.pid,
-                accepting=slot.is_accepting,
-                connections=sum(t.connections for t in slot.counters.proxy.listeners.values()),
-                tunnels=slot.counters.tunnels,
-                restarts=slot.restarts,
+                number=worker.number,
+                pid=worker.pid,
+                accepting=worker.is_accepting,
+                connections=sum(
+                    listener.connections for listener in worker.counters.proxy.listeners.values()
+                ),
+                tunnels=worker.counters.tunnels,
+                restarts=worker.restarts,
             )
-            for slot in self._workers.slots
+            for worker in self._workers.slots
         )
 
     async def caught_up(self, among: Among = None) -> None:
-        """Wait until all processes use the backend states of this one, for a limited time."""
+        """Wait, for a limited time, until all workers have applied this process's backend states.
+
+        `among` names the pools that matter; None means all.
+        """
         await self._workers.caught_up(among)
 
     async def _await_processes(self) -> None:
-        """Let all processes catch up; kill stuck workers that still use a failing backend."""
-        for slot in await self._workers.caught_up(()):
-            if any(
+        """Wait for the other processes; kill stuck workers that still use a failing backend."""
+        late_workers = await self._workers.caught_up(())
+        for worker in late_workers:
+            # A backend `is_falling` if it has failed, but is marked down only once all processes
+            # have closed their connections to it. `occupancy` counts those for each worker.
+            uses_failing_backend = any(
                 any(each.is_falling for each in (backend, *backend.endpoints))
                 and isinstance(backend.occupancy, SharedOccupancy)
-                and backend.occupancy.of_worker(slot.number)
+                and backend.occupancy.of_worker(worker.number)
                 for _, backend in self.backends()
-            ):
-                # If it woke up, it would relay its clients' bytes before it read the message.
-                log.error("worker is stuck; killing it", worker=slot.number, pid=slot.pid)
-                slot.kill()
-        # Earlier processes of all releases answer this, and only after the preceding messages.
+            )
+            if uses_failing_backend:
+                # If the worker woke up, it would relay its clients' bytes to the backend before it
+                # read the message that tells it to close these connections.
+                log.error("worker is stuck; killing it", worker=worker.number, pid=worker.pid)
+                worker.kill()
+
+        # This request names no hosts, and only serves as a barrier: earlier processes of all
+        # releases answer it, and only after they have handled the preceding messages.
         await self.earlier.ask("long", timeout_s=0, hosts=[], for_s=0)
 
     @property
     def why_behind(self) -> str:
         """Why a change may not be in force in all processes after `caught_up`; empty if it is."""
-        return " and ".join(f"its worker {n} does not answer" for n in self._workers.overdue())
+        return " and ".join(
+            f"its worker {number} does not answer" for number in self._workers.overdue()
+        )
 
     @property
     def cookie_rules(self) -> list[KeyRule]:
@@ -261,12 +293,19 @@ class Serving:
 
     @property
     def cookies_last_s(self) -> float:
-        """How long a load-balancer cookie stays valid after it is sealed; 0 if there are none."""
+        """How long a load-balancer cookie stays valid after it is issued; 0 if there are none."""
         return max((rule.ttl_s + rule.reseal_s for rule in self.cookie_rules), default=0.0)
 
     def commit(self, change: PreparedChange) -> None:
-        """Apply a prepared change, see `DataPlane.commit`; `caught_up` waits for all processes."""
-        in_use = [(name, each) for name, each in self.backends(change.among) if each.connections]
+        """Apply a prepared change of the configuration; see `DataPlane.commit`.
+
+        The workers follow asynchronously, and `caught_up` waits for them.
+        """
+        in_use = [
+            (backend_id, backend)
+            for backend_id, backend in self.backends(change.among)
+            if backend.connections
+        ]
         self.plane.commit(change)
         self.backend_counts.keep_replaced(in_use)
         self._workers.reload(change.only)
@@ -274,28 +313,36 @@ class Serving:
         self.rooms.review_all(change.among)
 
     def finish_commit(self) -> None:
-        """Make all processes follow a failed `commit` that cannot be undone."""
+        """Make the other processes follow a `commit` that failed halfway, and cannot be undone."""
         self._workers.finish_reload()
         call_each("reloads", (self.earlier.follow_settings, self.rooms.review_all))
 
     def use_secrets(self, *, cookie_secrets: tuple[bytes, ...], key_secret: bytes) -> None:
-        """Use other secrets from now on to seal, open and hash."""
+        """Use these secrets from now on, to seal and open cookies and to hash session keys."""
         self._planes.notify(Secrets(cookie_secrets, key_secret))
         self.rooms.note_key_secret(key_secret)
 
     def merge_names(self, *, merges: bool) -> None:
-        """Begin or cease to merge the names of rooms; connections whose key changes are closed."""
+        """Choose whether equal room names under different sticky rules are the same room.
+
+        For example, `/ws?pad=a` and `/p/a/txt` may share one pin. Names are merged while the
+        releases of all members support it. Connections whose session key changes are closed.
+        """
         if merges != self._merges_names:
             self._planes.notify(MergeNames(merges))
             self.rooms.review_all()
             self._merges_names = merges
 
     def begin_unmerged(self) -> None:
-        """Delay merging room names, and the wait that this causes, until `run` accepts clients."""
+        """Do not merge room names until `run` accepts clients.
+
+        This is for an upgrade from a process that did not merge them. Merging changes the session
+        keys of rooms, which makes their clients wait for a while.
+        """
         self._planes.notify(MergeNames(merges=False))
 
     def date_cookies(self, ahead_s: float) -> None:
-        """Date cookies by a clock that is `ahead_s` seconds ahead of table time."""
+        """Date cookies by a clock that is `ahead_s` seconds ahead of the stick table's clock."""
         self._planes.notify(DateCookies(ahead_s))
 
     def override_splits(self, overrides: dict[str, SplitOverride]) -> None:
@@ -307,7 +354,7 @@ class Serving:
         self._planes.notify(SampleMore(pools))
 
     def use_issued(self, issued: IssuedCertificates) -> None:
-        """Use these certificates where the cluster obtains them automatically."""
+        """Use these certificates, which the cluster has obtained by ACME."""
         self._planes.notify(Certificates(issued))
 
     async def drain(self, *, timeout_s: float) -> None:
@@ -317,7 +364,8 @@ class Serving:
             nursery.start_soon(
                 run_once, "earlier processes", partial(self.earlier.stop, timeout_s=timeout_s)
             )
-            # This process closes its sockets first, so that workers accept the clients that wait.
+            # This process closes its listening sockets first, so that the workers can still accept
+            # the clients that wait in the backlog.
             while not self.plane.draining:
                 await trio.lowlevel.checkpoint()
             await self._workers.drain(timeout_s=timeout_s)

@@ -1,11 +1,13 @@
 """Balances by cluster-wide counts: `least-sessions`, and `least-connections` for shared keys.
 
-A *claim* asks the cluster to pin a session. Only the node's main process has the session counts and
-sees the claims of all workers, so it replaces the backend that a claim proposes. It cannot see
-those that other nodes have under way, so in a burst every node would choose the same backend.
-Therefore claims leave in *waves*: each takes a part of those that wait, and the next one begins
-when it has been decided. By then the pins of the other nodes' waves have arrived. A single claim
-never waits.
+A claim asks the cluster to pin a new session, and proposes a backend for it. Only the node's main
+process has the session counts and sees the claims of all workers, so it replaces the proposed
+backend with the least loaded one.
+
+It cannot see the claims that other nodes have under way, so in a burst every node would choose the
+same backend. Therefore claims are sent in waves: each wave takes a part of the waiting claims, and
+the next one begins when the cluster has decided those. By then the pins of the other nodes' waves
+have arrived. A single claim never waits.
 """
 
 import math
@@ -25,11 +27,14 @@ from meshlb.records import dataclass
 from meshlb.upstream.pool import Pool
 
 WAVE_PART: Final = 0.25
-"""The fraction of the waiting claims in one wave. Even if all nodes make the same choice, a
-backend's excess is at most this fraction of a burst. A claim waits four waves on average."""
+"""The fraction of the waiting claims that one wave takes.
+
+Even if all nodes make the same choice, a backend's excess is at most this fraction of a burst. A
+claim waits four waves on average.
+"""
 
 WAITING_MAX: Final = 4_096
-"""How many claims of a pool wait for a wave. Further ones keep the backend that they propose."""
+"""The most claims of a pool that wait for a wave; further ones keep their proposed backend."""
 
 
 @dataclass(slots=True)
@@ -38,6 +43,7 @@ class _Burst:
 
     waiting: deque[tuple[Proposal, OnClaimed]] = field(default_factory=deque)
     under_way: int = 0
+    """The number of claims of the current wave that have no answer yet."""
 
 
 class SessionBalancer:
@@ -51,7 +57,12 @@ class SessionBalancer:
         sessions_at: Callable[[BackendId], int],
         misses_member: Callable[[], bool],
     ) -> None:
-        """Balance by `sessions_at`; `misses_member` returns whether there may be a partition."""
+        """Store the dependencies.
+
+        Args:
+            sessions_at: returns the number of sessions that are pinned to a backend.
+            misses_member: returns whether a member may be serving behind a partition.
+        """
         self._mesh = mesh
         self._pools = pools
         self._sessions_at = sessions_at
@@ -59,7 +70,8 @@ class SessionBalancer:
         self._bursts: dict[PoolName, _Burst] = {}
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Claim a pin, to the emptiest backend if the choice is free and the pool asks for that."""
+        """Claim a pin; choose the least loaded backend if the pool balances that way."""
+        # `ANY_BACKEND` marks a claim for which any backend of the pool would do.
         pool = self._pools().get(proposal.pool) if proposal.by_hash == ANY_BACKEND else None
         if pool is not None and (
             pool.settings.balance == "least-sessions"
@@ -77,22 +89,29 @@ class SessionBalancer:
             self._mesh.table.claim_as_proposed(proposal, on_done)
 
     def _send(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Claim a pin. A minority chooses by hash only while missing members may be serving."""
+        """Send a claim to the cluster."""
+        # A minority normally chooses the backend by hash, so that both sides of a partition choose
+        # alike. If no missing member may be serving, the proposed backend stays.
         if proposal.by_hash == ANY_BACKEND and not (self._mesh.is_quorate or self._misses_member()):
             proposal = replace(proposal, by_hash=NO_BACKEND)
         self._mesh.table.claim_as_proposed(proposal, on_done)
 
     def _send_waves(self, pool: PoolName, burst: _Burst) -> None:
+        """Send the next wave of `burst` unless one is under way; forget a burst that has ended."""
         mesh = self._mesh
         while burst.waiting and not burst.under_way:
-            size = len(burst.waiting)
-            # Without agreement, each wave could take a second.
-            is_slow = mesh.pins.claims.may_decide_alone(burst.waiting[0][0].key, mesh.clock.now())
-            if mesh.count > 1 and not is_slow:
-                size = math.ceil(size * WAVE_PART)
-            wave = [burst.waiting.popleft() for _ in range(size)]
+            wave_size = len(burst.waiting)
+            # Without agreement each wave could take a second, so all claims then go in one wave.
+            first_key = burst.waiting[0][0].key
+            may_lack_agreement = mesh.pins.claims.may_decide_alone(first_key, mesh.clock.now())
+            if mesh.count > 1 and not may_lack_agreement:
+                wave_size = math.ceil(wave_size * WAVE_PART)
+            wave = [burst.waiting.popleft() for _ in range(wave_size)]
             chosen = self._choose(self._pools().get(pool), [proposal for proposal, _ in wave])
-            burst.under_way = size + 1  # A claim that is refused at once must not begin a wave.
+
+            # The extra 1 keeps claims that are answered at once from beginning the next wave
+            # inside this loop.
+            burst.under_way = wave_size + 1
             for proposal, on_done in wave:
                 balanced = replace(proposal, backend=chosen.get(proposal.key, proposal.backend))
                 self._send(balanced, partial(self._end_claim, pool, burst, on_done))
@@ -117,7 +136,7 @@ class SessionBalancer:
         for proposal in wave:
             pin = self._mesh.table.look_up(proposal.key, now)
             if proposal.key in chosen or (pin is not None and not proposal.rejects(pin)):
-                continue
+                continue  # The key has got a backend meanwhile.
             backend = least_loaded(
                 pool.chooser.balancer.candidates_for(proposal), loads, proposal.key
             )
@@ -129,11 +148,18 @@ class SessionBalancer:
     def _loads(self, pool: Pool) -> dict[BackendName, float]:
         """Return the load of each backend, in sessions."""
         sessions = Counter[BackendName]()
-        for each in pool.group or (pool.name,):
-            sessions.update({name: self._sessions_at((each, name)) for name in pool.backends})
+        # The pools of a `group` share their sessions.
+        for pool_name in pool.group or (pool.name,):
+            sessions.update({name: self._sessions_at((pool_name, name)) for name in pool.backends})
         if pool.settings.balance == "least-sessions":
             return dict(sessions)
-        # The other clients of a new room have yet to come, so it counts as an average one.
+
+        # For `least-connections`, convert connections to sessions by the average size of a room (a
+        # shared session). The other clients of a new room have yet to come, so each room counts
+        # as at least an average one.
         connections = {name: backend.load for name, backend in pool.backends.items()}
-        average = max(1, sum(connections.values())) / max(1, sessions.total())
-        return {name: max(sessions[name], count / average) for name, count in connections.items()}
+        connections_per_session = max(1, sum(connections.values())) / max(1, sessions.total())
+        return {
+            name: max(sessions[name], count / connections_per_session)
+            for name, count in connections.items()
+        }

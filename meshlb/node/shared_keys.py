@@ -1,9 +1,12 @@
-"""Keeps all clients of a shared session key (a *room*, such as one chat) at the same backend.
+"""Keeps all clients of a shared session key (a room, such as one chat) at the same backend.
 
-If the two sides of a partition each balanced a room, its clients could not see each other. So a
-room leaves its backend only if `peer_health` allows it. A new room is balanced only if all
-members answer; otherwise it goes where the other side of a partition would send it too. Like those
-checks, this only changes what a member proposes, and has no part in the agreement.
+If the two sides of a partition each chose a backend for a room, its clients could not see each
+other. So a room leaves its backend only if `peer_health` allows it. A new room is balanced only if
+all members answer a roll call; otherwise it goes where the other side of a partition would send it
+too.
+
+This only changes which backend a node proposes when it claims the room's pin (stick-table entry).
+It plays no part in how the cluster agrees on the pin.
 
 Spec: protocol/spec/pins.md, "Shared keys".
 """
@@ -37,61 +40,85 @@ class SharedKeys:
         self._stored = mesh.pins.claims.replica.stored
 
     def claim(self, proposal: Proposal, on_done: OnClaimed) -> None:
-        """Do as `StickTable.claim_soon`; the answer may be the pin that the proposal rejects."""
+        """Claim a pin, as `StickTable.claim_soon` does.
+
+        If the room may not move yet, `on_done` gets the very pin that the proposal wants to leave.
+        """
         if proposal.moved_from:
-            then = partial(self._move, proposal, on_done)
-            self._peer_health.check_move(proposal.pool, proposal.moved_from, then, is_room=True)
+            on_checked = partial(self._move, proposal, on_done)
+            self._peer_health.check_move(
+                proposal.pool, proposal.moved_from, on_checked, is_room=True
+            )
         else:
             self._call_roll(proposal, on_done)
 
     def _move(self, proposal: Proposal, on_done: OnClaimed, may_move: bool) -> None:
+        """Continue the claim, now that `peer_health` has decided whether the room may move."""
         pin = self._stored(proposal.key)
-        if may_move or (pin is not None and not proposal.rejects(pin)):
+        if may_move or (pin is not None and not proposal.rejects(pin)):  # Or it has moved already.
             self._call_roll(proposal, on_done)
         elif pin is None or pin.backend != proposal.moved_from:
             on_done(NoQuorumError("the backend of this shared key cannot be used"))
         else:
-            self._mesh.table.touch(proposal.key, pin, proposal.ttl_s)  # Expiry would move it too.
+            # The room stays. Renew its pin, because an expiry would move the room too.
+            self._mesh.table.touch(proposal.key, pin, proposal.ttl_s)
             on_done(pin)
 
     def _call_roll(self, proposal: Proposal, on_done: OnClaimed) -> None:
+        """Send the claim; first make a roll call if a partition could split the room."""
         table = self._mesh.table
-        if table.is_strict:  # Only one side of a partition makes pins.
+        if table.is_strict:  # In strict mode, only one side of a partition makes pins.
             table.claim_balanced(proposal, on_done)
-        elif proposal.by_hash in (NO_BACKEND, ANY_IF_UNPINNED):
+        elif proposal.by_hash in (NO_BACKEND, ANY_IF_UNPINNED):  # The backend is already fixed.
             self._propose(proposal, on_done, is_complete=True)
         else:
             self._peer_health.call_roll(partial(self._propose, proposal, on_done))
 
     def _propose(self, proposal: Proposal, on_done: OnClaimed, is_complete: bool) -> None:
+        """Send the claim; `is_complete` is False if a member has missed the roll call."""
         mesh = self._mesh
-        known = self._stored(proposal.key)
+        stored_pin = self._stored(proposal.key)
         if not is_complete:
+            # With `NO_BACKEND`, nothing replaces the backend that is chosen here.
             proposal = replace(self._on_every_side(proposal), by_hash=NO_BACKEND)
-        if not mesh.is_quorate and known is not None and self._must_replace(known, proposal):
-            # A minority would serve by a local pin, which the other clients of the room do not
-            # follow. A lone node can make a real pin instead, which loses to that of a majority.
+        if (
+            not mesh.is_quorate
+            and stored_pin is not None
+            and self._must_replace(stored_pin, proposal)
+        ):
+            # A minority would serve this client by a local pin, which the other clients of the room
+            # do not follow. A node that is alone can let the old pin expire and make a real one
+            # instead, which loses to that of a majority.
             if mesh.others():
                 on_done(NoQuorumError("a minority of the cluster cannot move a shared key"))
                 return
-            mesh.pins.expire(proposal.key, known)
+            mesh.pins.expire(proposal.key, stored_pin)
         mesh.table.claim_balanced(proposal, on_done)
 
     def _must_replace(self, known: Pin, proposal: Proposal) -> bool:
+        """Return whether the record `known` has not expired, but the claim cannot use it."""
         is_unusable = known.is_tombstone or proposal.rejects(known)
         return is_unusable and known.expires_at > self._mesh.clock.now()
 
     def _on_every_side(self, proposal: Proposal) -> Proposal:
         """Return the proposal that both sides of a partition make.
 
-        A pin that has expired on this side may be in use on the other, so the room keeps its
-        backend or pool. If that backend is unusable, the next claim is a move like any other.
+        A pin that has expired on this side may be in use on the other, so the room keeps its last
+        backend or pool. If that backend is unusable, the next claim is a move like any other. A
+        room without an old pin gets its backend by hash.
         """
         pool = self._pools().get(proposal.pool)
-        last = self._stored(proposal.key)
-        is_first = proposal.by_hash == ANY_BACKEND and not proposal.moved_from
-        if is_first and pool is not None and last is not None and last.backend in pool.backends:
-            return replace(proposal, backend=last.backend)
+        last_pin = self._stored(proposal.key)
+        is_new_room = proposal.by_hash == ANY_BACKEND and not proposal.moved_from
+        if (
+            is_new_room
+            and pool is not None
+            and last_pin is not None
+            and last_pin.backend in pool.backends
+        ):
+            return replace(proposal, backend=last_pin.backend)
+        # A proposal with `session_keys` chooses between the pools of a split. If the room has had a
+        # backend in one of them, propose that pool.
         for pin in map(self._stored, proposal.session_keys):
             if pin is not None and pin.backend and not pool_named_by(pin.backend):
                 return replace(proposal, pool=pin.pool, backend=version_name(pin.pool))

@@ -24,7 +24,7 @@ def _close_surplus_in(worker: WorkerSlot, count: int, kind: ConnectionKind) -> N
 
 
 class TunnelClosing:
-    """Closes tunnels in this process, in its workers, and in earlier processes."""
+    """Closes tunnels in this process, in its workers, and in processes left from an upgrade."""
 
     def __init__(
         self,
@@ -42,30 +42,35 @@ class TunnelClosing:
         self._find_backend = find_backend
 
     def close_surplus(self, count: int, kind: ConnectionKind) -> None:
-        """Close `count` tunnels for a rebalance, spread over the processes by their share."""
+        """Close `count` tunnels for a rebalance, spread over the processes in proportion."""
 
-        def of_kind(websockets: int, others: Counter[str]) -> int:
+        def count_of_kind(websockets: int, others: Counter[str]) -> int:
             return websockets if kind is ConnectionKind.WEBSOCKETS else others[kind]
 
-        own = self._plane.surplus
-        # Each process has a function that closes its tunnels, and the number of those.
+        own_surplus = self._plane.surplus
+        # For each process: a function that closes some of its tunnels, and how many it has.
         processes: list[tuple[Callable[[int, ConnectionKind], object], int]] = [
-            (own.close, of_kind(self._plane.tunnels.websockets, own.counts()))
+            (own_surplus.close, count_of_kind(self._plane.tunnels.websockets, own_surplus.counts()))
         ]
-        for slot in self._workers.slots:
-            tunnels = of_kind(slot.counters.websockets, slot.counters.tunnels_of)
-            processes.append((partial(_close_surplus_in, slot), tunnels))
+        for worker in self._workers.slots:
+            tunnels = count_of_kind(worker.counters.websockets, worker.counters.tunnels_of)
+            processes.append((partial(_close_surplus_in, worker), tunnels))
         for process in self._earlier.all:
-            tunnels = of_kind(process.websockets, process.tunnels_of)
+            tunnels = count_of_kind(process.websockets, process.tunnels_of)
             processes.append((partial(self._earlier.close_surplus, process), tunnels))
+
         closers, counts = zip(*processes, strict=True)
-        if sum(counts) > 0 and not self._handover.is_paused:
+        if sum(counts) > 0 and not self._handover.is_paused:  # Close none during an upgrade.
+            # Draw `count` tunnels at random; each one is represented by its process's function.
             drawn = random.sample(closers, min(count, sum(counts)), counts=counts)
             for close, share in Counter(drawn).items():
                 close(share, kind)
 
     def close_tunnels(self, name: BackendId, upto: int) -> None:
-        """Close tunnels to a backend in all processes, if it is drained; see `BackendClosing`."""
+        """Close tunnels to a backend in all processes, if it is drained; see `BackendClosing`.
+
+        A tunnel is closed if its position, a number derived from its session key, is below `upto`.
+        """
         backend = self._find_backend(*name)
         if backend and backend.admin_state is not BackendState.UP and not self._handover.is_paused:
             self._planes.notify(CloseTunnels(name, upto))
@@ -77,7 +82,10 @@ class TunnelClosing:
         pool = self._plane.pools.get(pool_name)
         if pool is None or backend_name not in pool.backends:
             return
-        for each in pool.sharing(backend_name):
-            ref = BackendRef(each.name, backend_name, str(each.backends[backend_name].address))
-            self._planes.notify(CloseTunnels((each.name, backend_name), 0, keys))
-            self._earlier.close_tunnels(ref, 0, keys)
+        upto = 0  # No position is below 0, so only `keys` select tunnels.
+        for sharing_pool in pool.sharing(backend_name):
+            ref = BackendRef(
+                sharing_pool.name, backend_name, str(sharing_pool.backends[backend_name].address)
+            )
+            self._planes.notify(CloseTunnels((sharing_pool.name, backend_name), upto, keys))
+            self._earlier.close_tunnels(ref, upto, keys)

@@ -1,7 +1,8 @@
 """Background tasks of a node for its disk and its memory.
 
-They sweep expired pins from the store, flush it, record contact with the majority, and expire
-overrides. This module also tunes Python's garbage collector.
+They sweep expired pins (stick-table entries) from the store, flush the store, record when the node
+was last in contact with the majority, and expire operators' overrides. This module also tunes
+Python's garbage collector.
 """
 
 import gc
@@ -25,33 +26,41 @@ from meshlb.store.directory import StoreDirectory, stores_set_aside
 from meshlb.store.pins.expiry import SWEEP_PINS_MAX
 
 SWEEP_ROUND_S: Final = 60.0
-"""The target duration for sweeping the whole store, as far as the limits of a step allow."""
+"""How long a sweep of the whole store should take, as far as the limits of one step allow."""
 
 SWEEP_STEP_S_MIN, SWEEP_STEP_S_MAX = 0.05, 0.5
 """The shortest and longest pause between two steps of a sweep, each of which checks some pins."""
 
 CONTACT_EVERY_S: Final = 10.0
-"""How often a node tells its store that it is in contact with the majority."""
+"""How often a node records in its store that it is in contact with the majority."""
 
 DOWNTIME_GRACE_S: Final = 60.0
+"""How long a member keeps the pins that expired while it was off, once it has met the majority.
+
+The downtime may only seem long because its clock is fast, and members that return would drop the
+pins that it lacks.
+"""
+
 DOWNTIME_GRACE_S_MAX: Final = 86_400.0
-"""A member keeps pins that expired while it was off for `DOWNTIME_GRACE_S` after it meets the
-majority, and at most for `DOWNTIME_GRACE_S_MAX`. Its clock may be fast, and members that return
-would drop the pins that it lacks."""
+"""The longest time for which it keeps those pins, even if it does not meet the majority."""
 
 UNWRITTEN_EVERY_S: Final = 10.0
 """How often failed writes of overrides and secrets are retried, and free space is measured."""
 
 REVIEW_EVERY_S: Final = 10
+"""How often a node checks whether the targets of overrides, such as backends, still exist."""
+
 AGES_EVERY_S: Final = 600
-"""How often a node looks for the targets of overrides, and saves how long they were missing."""
+"""How often a node saves for how long the targets of overrides have been missing."""
 
 SYNC_EVERY_S: Final = 1.0
-"""How often pins are flushed, and thus how many seconds of them a power failure can cost; a crash
-of the node costs none."""
+"""How often pins are flushed, and thus how many seconds of them a power failure can cost.
+
+A crash of the node's process costs none.
+"""
 
 FORGET_EVERY_S: Final = 2.0
-"""How often expired pins leave the memory."""
+"""How often expired pins are removed from memory."""
 
 TOUCH_EVERY_S: Final = 5.0
 """How often the files of a temporary directory are marked as used; clean-up tools wait for days."""
@@ -60,69 +69,93 @@ log = structlog.get_logger()
 
 
 async def keep_store(store: LmdbPins, mesh: Mesh) -> None:
-    """Remove expired records, a few at a time, and flush the store in a thread."""
+    """Sweep expired pins from the store, a few at a time, and flush the store in a thread.
+
+    The same loop records contact with the majority, and retries failed writes of small files.
+    """
     now = trio.lowlevel.current_clock().current_time
     sync_at = now() + SYNC_EVERY_S
-    write_at = now() + UNWRITTEN_EVERY_S
-    contact_at = -math.inf
+    retry_writes_at = now() + UNWRITTEN_EVERY_S
+    record_contact_at = -math.inf
+
+    # After a long downtime, a member of a cluster does not trust its clock at first; see
+    # `DOWNTIME_GRACE_S`. For a node that never had contact, `downtime_s` is minus infinity.
     downtime_s = mesh.clock.now() - (store.last_contact() or math.inf)
-    is_unconfirmed = downtime_s > TOMBSTONE_GRACE_S and store.last_count() > 1
-    keep_expired_until = now() + DOWNTIME_GRACE_S_MAX if is_unconfirmed else -math.inf
+    distrusts_clock = downtime_s > TOMBSTONE_GRACE_S and store.last_count() > 1
+    keep_expired_until = now() + DOWNTIME_GRACE_S_MAX if distrusts_clock else -math.inf
 
     available_bytes = store.environment.available_bytes()
 
-    def measure() -> None:
+    def measure_free_space() -> None:
         nonlocal available_bytes
         available_bytes = store.environment.available_bytes()
 
-    def sweep_time() -> float:
+    def sweep_cutoff() -> float:
+        """Return the time by which a pin must have expired to be swept."""
         return mesh.clock.now() - (downtime_s if now() < keep_expired_until else 0.0)
 
-    def step_s() -> float:
-        if not store.needs_sweep(sweep_time()):
+    def next_pause_s() -> float:
+        """Return the pause before the next step."""
+        if not store.needs_sweep(sweep_cutoff()):
             return SWEEP_STEP_S_MAX
-        even_s = SWEEP_ROUND_S * SWEEP_PINS_MAX / max(1, len(store))
-        return min(SWEEP_STEP_S_MAX, max(SWEEP_STEP_S_MIN, even_s))
+        # At this pace, the steps cover the whole store in `SWEEP_ROUND_S`.
+        paced_s = SWEEP_ROUND_S * SWEEP_PINS_MAX / max(1, len(store))
+        return min(SWEEP_STEP_S_MAX, max(SWEEP_STEP_S_MIN, paced_s))
 
     def step() -> float | None:
-        nonlocal write_at, contact_at, keep_expired_until
+        """Do what is due; return the pause before the next step, or None to stop for a flush."""
+        nonlocal retry_writes_at, record_contact_at, keep_expired_until
         table_now = mesh.clock.now()
-        at = now()
+        step_at = now()
         store.fit_to_disk(table_now, available_bytes)
-        if store.needs_sweep(cutoff := sweep_time()):
+        if store.needs_sweep(cutoff := sweep_cutoff()):
             store.sweep(cutoff)
         store.note_wall_clock(mesh.clock.now(), time.time())
-        if at >= contact_at and mesh.is_quorate and mesh.readiness()[0]:
-            contact_at = at + CONTACT_EVERY_S
-            keep_expired_until = min(keep_expired_until, at + DOWNTIME_GRACE_S)
-            if at >= keep_expired_until:  # Until then, the next start has to keep them too.
+
+        # `readiness()[0]` says whether the stick table is in sync.
+        if step_at >= record_contact_at and mesh.is_quorate and mesh.readiness()[0]:
+            record_contact_at = step_at + CONTACT_EVERY_S
+            keep_expired_until = min(keep_expired_until, step_at + DOWNTIME_GRACE_S)
+            # During the grace period no contact is recorded, so that the expired pins would be
+            # kept after another restart too.
+            if step_at >= keep_expired_until:
                 store.note_contact(table_now, members=mesh.count)
-        if at >= write_at:
-            write_at = at + UNWRITTEN_EVERY_S
-            mesh.disk.submit("free space", measure)
+
+        if step_at >= retry_writes_at:
+            retry_writes_at = step_at + UNWRITTEN_EVERY_S
+            mesh.disk.submit("free space", measure_free_space)
             mesh.overrides.save()
             if mesh.keys is not None:
                 mesh.keys.save()
-        return None if at >= sync_at and (store.needs_sync or store.wants_journal) else step_s()
+
+        is_flush_due = step_at >= sync_at and (store.needs_sync or store.wants_journal)
+        return None if is_flush_due else next_pause_s()
 
     with Contained("upkeep of the stores"):
         store.fit_to_disk(mesh.clock.now(), available_bytes)
-    is_flushed = True
+    flushes_work = True
     while True:
-        with Contained("upkeep of the stores") as steps:
-            await alarms.repeat(step, step_s())
-        if steps.has_failed:  # Flushes go on, so the pause does not grow.
+        with Contained("upkeep of the stores") as containment:
+            await alarms.repeat(step, next_pause_s())
+        # After a bug the pause is short and does not grow, because flushes have to go on.
+        if containment.has_failed:
             await trio.sleep(SWEEP_STEP_S_MAX)
-        is_flushed = await _flush_pins(store, measure, was_flushed=is_flushed)
+        flushes_work = await _flush_pins(store, measure_free_space, was_flushed=flushes_work)
         sync_at = next_tick(now(), SYNC_EVERY_S)
 
 
-async def _flush_pins(store: LmdbPins, measure: Callable[[], None], *, was_flushed: bool) -> bool:
-    """Measure and flush in a thread; return whether flushes work, and log when that changes."""
+async def _flush_pins(
+    store: LmdbPins, measure_free_space: Callable[[], None], *, was_flushed: bool
+) -> bool:
+    """Measure the free space and flush the pins in a thread; return whether flushes work.
+
+    The same call opens the store's write-ahead journal if that is due. Only a change between
+    success and failure is logged.
+    """
     wants_journal = store.wants_journal
 
     def flush() -> bool:
-        measure()
+        measure_free_space()
         store.sync()
         return wants_journal and store.prepare_journal()
 
@@ -145,7 +178,7 @@ async def forget_expired_pins(mesh: Mesh) -> None:
 
     def step() -> float:
         if mesh.pins.replication.trim(mesh.clock.now()):
-            return SWEEP_STEP_S_MIN
+            return SWEEP_STEP_S_MIN  # More may be left to remove.
         mesh.pins.history.pack_expired(mesh.clock.now())
         return FORGET_EVERY_S
 
@@ -153,7 +186,10 @@ async def forget_expired_pins(mesh: Mesh) -> None:
 
 
 async def keep_overrides(mesh: Mesh) -> None:
-    """Age overrides by counting steps, so that no clock jump or suspension expires one."""
+    """Age the overrides whose targets are missing, so that they expire in the end.
+
+    Age is measured by counting steps, so that no clock jump or suspension expires an override.
+    """
     running_s = 0
 
     def step() -> float:
@@ -178,7 +214,7 @@ async def keep_temporary(directory: StoreDirectory) -> None:
 
 
 async def watch_unusable(directory: StoreDirectory) -> None:
-    """List the stores that were set aside, for a finding, until an operator has removed them."""
+    """Keep the list of damaged stores that were set aside current, until all have been deleted."""
     directory.unusable = await in_own_thread(lambda: stores_set_aside(directory.path))
     while directory.unusable:
         await trio.sleep(UNWRITTEN_EVERY_S)
@@ -186,9 +222,11 @@ async def watch_unusable(directory: StoreDirectory) -> None:
 
 
 COLLECT_AFTER: Final = (2_000, 5, 20)
-"""Thresholds of the garbage collector. Collecting the youngest objects less often halves the cost.
-A full collection stops a node with full caches for 60 ms and finds little: it runs after 200,000
-new objects instead of 70,000."""
+"""The thresholds of the garbage collector's three generations.
+
+Collecting the youngest objects less often halves the cost. A full collection stops a node with full
+caches for 60 ms and finds little, so it runs after 200,000 new objects instead of 70,000.
+"""
 
 
 def freeze_gc() -> None:
@@ -203,7 +241,7 @@ def freeze_gc() -> None:
 
 
 async def review_fitness(mesh: Mesh) -> None:
-    """Read the sensors of a node without a cluster each second, for its findings."""
+    """Run the self-checks of a node without a cluster each second, for `meshlb status`."""
 
     def step() -> float:
         mesh.fitness.review()

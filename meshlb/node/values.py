@@ -1,7 +1,8 @@
-"""Replicated values, wired to the store, the mesh and the secrets of this node.
+"""Connects the replicated key-value store to the disk, the mesh and the secrets of this node.
 
-*Values* are the keys of Redis clients, and the cluster's own records such as certificates. This
-module opens their store, flushes it, and connects it to the consensus and the cluster's clock.
+Its items, called values, are the keys of Redis clients and the cluster's own records, such as
+certificates. A majority of the voters agrees on each change. This module opens their store on disk,
+flushes it, and connects it to the consensus and to the cluster's shared clock.
 """
 
 import random
@@ -39,24 +40,26 @@ from meshlb.wire.seal import Keyring
 from meshlb.wire.versions import Feature, common_of
 
 SYNC_EVERY_S: Final = 1.0
-"""How often values are flushed with `flush = "second"`, and thus how many seconds of them a power
-failure of all nodes can cost."""
+"""How often values are flushed with `flush = "second"`.
+
+A power failure of all nodes can cost the writes of this many seconds.
+"""
 
 NO_ROOM: Final = ValuesRoom(0, 0)
-"""The room for values on a node that accepts no Redis clients."""
+"""The size limits for values on a node that accepts no Redis clients."""
 
 log = structlog.get_logger("meshlb.values")
 
 
 def flush_of(node: NodeSettings) -> Literal["always", "second"] | None:
-    """Return when values are flushed to disk; None for never, as each start has an empty store."""
+    """Return when values are flushed; None (never) without `data_dir`, as no start reads them."""
     return None if node.data_dir is None else node.flush
 
 
 def _written_ms(folder: Path) -> int:
     """Return when a file in `folder` was last written, by the wall clock then; 0 if unknown."""
     try:
-        return max(each.lstat().st_mtime_ns for each in folder.iterdir()) // 1_000_000
+        return max(file.lstat().st_mtime_ns for file in folder.iterdir()) // 1_000_000
     except (OSError, ValueError):
         return 0
 
@@ -65,7 +68,7 @@ class NodeValues:
     """The replicated values of this node.
 
     Attributes:
-        shared: the values, as commands use them.
+        shared: the interface by which Redis commands and other parts read and change values.
     """
 
     def __init__(
@@ -80,17 +83,21 @@ class NodeValues:
     ) -> None:
         """Open the store in `directory` with the `keyring`; `run` starts to take part.
 
-        A node takes part as a voter even if it has no Redis clients. `on_clock` is told how far the
-        cluster's clock is ahead of table time.
+        A node takes part as a voter even if it has no Redis clients.
+
+        Args:
+            on_clock: called with the seconds by which the cluster's clock is ahead of the stick
+                table's clock.
 
         Raises:
             StoreError: the store cannot be opened; the message says what to do.
         """
         self._mesh = mesh
         cluster = settings.cluster
-        clients = settings.redis
+        redis_settings = settings.redis
         flush = flush_of(settings.node)
-        written_ms = _written_ms(directory / DIRECTORY)
+        # Read this first, because opening the store may change the files.
+        last_write_ms = _written_ms(directory / DIRECTORY)
         self._is_flushed_late = flush == "second"
         self._store = open_values(
             directory,
@@ -100,21 +107,27 @@ class NodeValues:
             is_durable=flush is not None,
         )
         self._agreement = self._new_agreement(settings, directory)
-        self._clock = self._new_clock(directory, written_ms, is_durable=flush is not None)
+        self._clock = self._new_clock(directory, last_write_ms, is_durable=flush is not None)
         if mesh.keys is not None:
             mesh.keys.reencrypt = self._store.set_keyring
             mesh.keys.clock_ms = self._clock.now_ms
-        room = ValuesRoom(clients.max_total_bytes, clients.max_value_bytes) if clients else NO_ROOM
+
+        quota = (
+            ValuesRoom(redis_settings.max_total_bytes, redis_settings.max_value_bytes)
+            if redis_settings
+            else NO_ROOM
+        )
         self.shared = ReplicatedValues(
             self._agreement,
             self._store,
-            room=room,
+            room=quota,
             streams=mesh.value_streams,
             loop=mesh.loop,
             thread=CommitThread(reactor),
             wall_ms=self._clock.now_ms,
             may_divide=self._may_divide,
         )
+
         self._on_clock = on_clock
         self._clock.on_change = self._use_time
         self.shared.on_clusters = self._clock.clusters_changed
@@ -123,25 +136,34 @@ class NodeValues:
         self._mark_behind(self._agreement.is_disk_behind)
         self._clock.store()
         mesh.share_values(self.shared)
+
         self._flush_failure: str | None = None
         mesh.fitness.add_sensor(self._disk_readings)
         mesh.fitness.watch(self._fitness_changed)
         self._fitness_changed()
 
     def _disk_readings(self) -> list[Reading]:
+        """Return the results of this node's check of its own disk."""
         failure = self.shared.degraded or self._flush_failure
-        fails_elsewhere = bool(self._mesh.fitness.failing_elsewhere(Check.DISK_SLOW))
-        return self.shared.disk.readings(self._mesh.name, failure, needs_proof=fails_elsewhere)
+        # If another node's disk is slow, also report a quick disk, as proof that this node is
+        # fitter.
+        is_slow_elsewhere = bool(self._mesh.fitness.failing_elsewhere(Check.DISK_SLOW))
+        return self.shared.disk.readings(self._mesh.name, failure, needs_proof=is_slow_elsewhere)
 
     def _fitness_changed(self) -> None:
-        given_up = self._mesh.fitness.given_up
-        unfit = (it.name for it in self._mesh.members() if Duty.AWAITED in given_up(it.name))
+        """Tell the consensus which members are too sick to be waited for."""
+        duties_given_up_by = self._mesh.fitness.given_up
+        unfit = (
+            member.name
+            for member in self._mesh.members()
+            if Duty.AWAITED in duties_given_up_by(member.name)
+        )
         self.shared.receive(FitnessChanged(frozenset(unfit)))
 
     def _new_agreement(self, settings: Settings, directory: Path) -> Agreement:
         agreement = Agreement(
             settings.node.name,
-            self._store,
+            self._store,  # One store holds both the records and the state of the consensus.
             self._store,
             random.Random(secrets.randbits(64)),
             mode="strict" if settings.cluster is None else settings.cluster.mode,
@@ -152,23 +174,26 @@ class NodeValues:
         return agreement
 
     def _mark_ahead(self, is_ahead: bool) -> None:
+        """Record on disk whether this node has writes that the other nodes may lack."""
         folder = self._store.environment.directory
         self._mesh.disk.submit("ahead", lambda: mark_ahead(folder, is_ahead=is_ahead))
 
     def _mark_behind(self, is_behind: bool) -> None:
+        """Record on disk whether this node lacks writes that other nodes have confirmed."""
         folder = self._store.environment.directory
         self._mesh.disk.submit("behind", lambda: mark_behind(folder, is_behind=is_behind))
 
-    def _new_clock(self, directory: Path, written_ms: int, *, is_durable: bool) -> SharedClock:
+    def _new_clock(self, directory: Path, last_write_ms: int, *, is_durable: bool) -> SharedClock:
         file = directory / DIRECTORY / CLOCK_FILE
-        stored = self._agreement.stored_time
-        if stored is None and (self._store.keys or self.voters_list.number):
-            stored = migrated_time(file, min(written_ms, wall_ms()))
+        stored_time = self._agreement.stored_time
+        # A store that has been used, but has no time, is from a release up to 0.4.0.
+        if stored_time is None and (self._store.keys or self.voters_list.number):
+            stored_time = migrated_time(file, min(last_write_ms, wall_ms()))
         return SharedClock(
             self._mesh,
             lambda: time.time() * 1000,
             peers=self._clock_peers,
-            stored=stored or StoredTime(),
+            stored=stored_time or StoredTime(),
             file=file,
             is_durable=is_durable,
             has_values=lambda: self._store.keys > 0,
@@ -181,14 +206,19 @@ class NodeValues:
             agreement.voters_list.names, agreement.related_peers(), agreement.has_former_clock
         )
 
-    def _use_time(self, frame: TimeFrame, time: StoredTime, steps: list[ClockStep]) -> None:
-        self.shared.use_time(frame, time, steps)
+    def _use_time(self, frame: TimeFrame, stored_time: StoredTime, steps: list[ClockStep]) -> None:
+        """Pass a change of the cluster's clock on to the values, and to `on_clock`."""
+        self.shared.use_time(frame, stored_time, steps)
         ahead_ms = self._clock.now_ms() + frame.offset_ms - self._mesh.clock.now() * 1000
+        # Clocks that differ by no more than `DRIFT_MS` count as equal.
         self._on_clock(round(ahead_ms / 1000, 0) if abs(ahead_ms) > DRIFT_MS else 0.0)
 
     def _may_divide(self) -> bool:
-        spoken = common_of(member.versions for member in self._mesh.members() if member.is_live)
-        return spoken is not None and spoken.has(Feature.DIVIDED)
+        """Return whether all live members can read a Redis key stored as several values."""
+        common_versions = common_of(
+            member.versions for member in self._mesh.members() if member.is_live
+        )
+        return common_versions is not None and common_versions.has(Feature.DIVIDED)
 
     async def run(self) -> None:
         """Take part in the agreement, and maintain the store, until cancelled."""
@@ -198,11 +228,14 @@ class NodeValues:
             nursery.start_soon(keep_running, "upkeep of the stores", self._keep_store)
 
     async def _keep_store(self) -> None:
+        """With `flush = "second"`, flush the store periodically, and tell the consensus."""
         while self._is_flushed_late:
+            # This is a sleep whose end is aligned with the node's other periodic work.
             await alarms.until(lambda: True, SYNC_EVERY_S)
-            if not self._store.is_state_written:  # Only a committed progress can be reported.
+            # Only progress that is committed can be reported, so give a pending commit a moment.
+            if not self._store.is_state_written:
                 await trio.sleep(SYNC_EVERY_S / 50)
-            flushed = self._agreement.before_flush()
+            flush_event = self._agreement.before_flush()
             try:
                 if self._store.needs_sync:
                     await trio.to_thread.run_sync(self._store.sync)
@@ -214,7 +247,7 @@ class NodeValues:
                 pass  # No thread can be started right now.
             else:
                 self._flush_failure = None
-                self.shared.receive(flushed)
+                self.shared.receive(flush_event)
 
     async def agree_on_time(self) -> None:
         """Wait until this node's clock agrees with that of the other members."""
@@ -227,7 +260,7 @@ class NodeValues:
 
     @property
     def lacks(self) -> str:
-        """What this node still lacks before others may rely on it; empty for nothing.
+        """Why others may not rely on this node as a voter yet; empty if they may.
 
         A voter that abstains cannot catch up, so an upgrade must not wait for that.
         """
@@ -238,7 +271,7 @@ class NodeValues:
 
     @property
     def file_bytes(self) -> int:
-        """The size of the file with the values; read it in a thread."""
+        """The size of the file with the values; read this property in a thread."""
         return self._store.environment.used_bytes
 
     def view(self) -> ValuesView:

@@ -23,12 +23,13 @@ from meshlb.net.start_progress import (
 )
 
 WATCHDOG: Final = "WATCHDOG_USEC"
-"""The variable with the watchdog interval of the supervisor, in microseconds."""
+"""The environment variable with the supervisor's watchdog interval, in microseconds."""
 
 WAITING_MAX: Final = 64
-"""The number of queued messages; beyond it, the oldest is lost. A node sends a few in a minute."""
+"""The most queued messages; beyond that, the oldest is lost. A node sends a few in a minute."""
 
 _PART: Final = "messages to systemd"
+"""The name under which a bug in this module is reported."""
 
 _queue: deque[bytes] = deque(maxlen=WAITING_MAX)
 
@@ -36,16 +37,18 @@ _queue: deque[bytes] = deque(maxlen=WAITING_MAX)
 def tell_ready() -> None:
     """Report that the node serves clients, or has reloaded its configuration."""
     was_starting = not has_start_ended()
-    end_extending()
+    end_extending()  # Stop asking for more time to start.
     _send("READY=1")
     if was_starting and watchdog_timeout_s():
-        _send(f"{WATCHDOG}={os.environ[WATCHDOG]}")  # A downgrade may have turned it off.
+        # Turn the watchdog on again, in case an earlier downgrade has turned it off.
+        _send(f"{WATCHDOG}={os.environ[WATCHDOG]}")
 
 
 def tell_waiting(reason: str, *, again_s: float) -> None:
-    """Report that the node is still starting and waits for `reason`; repeat this within `again_s`.
+    """Report that the node is still starting, and waits for `reason`.
 
-    Until then the supervisor extends the start timeout, whatever the unit says (`TimeoutStartSec`).
+    The supervisor extends the start timeout by `again_s`, whatever the unit says
+    (`TimeoutStartSec`). To wait for longer, repeat the call within that time.
     """
     _send(f"STATUS={reason}\nEXTEND_TIMEOUT_USEC={again_s * 1_000_000:.0f}")
 
@@ -70,13 +73,15 @@ def tell_stopping() -> None:
     end_extending()
     _send("STOPPING=1")
     if watchdog_timeout_s():
-        _send(f"{WATCHDOG}=0")  # A stop has its own time limit, which may be longer.
+        # Turn the watchdog off: a stop has its own time limit, which may be longer.
+        _send(f"{WATCHDOG}=0")
 
 
 async def tell_main_process(pid: int) -> None:
     """Report that `pid` is the main process now; return once the message is in systemd's queue.
 
-    A supervisor that notices the end of this process first would end the service.
+    The caller has to wait for that: if the supervisor first noticed the end of this process, it
+    would end the service.
     """
     with contextlib.suppress(OSError), connect_to_supervisor() as sock:
         await send_when_possible(sock, b"MAINPID=%d" % pid)
@@ -96,9 +101,10 @@ def watchdog_timeout_s() -> float:
 
 
 def _send(message: str) -> None:
+    """Send a message without blocking; if the socket is full, queue it for a background task."""
     if not has_supervisor():
         return
-    if _queue:
+    if _queue:  # The message must not overtake the queued ones.
         _queue.append(message.encode())
         return
     with Contained(_PART), contextlib.suppress(OSError), connect_to_supervisor() as sock:
@@ -110,7 +116,7 @@ def _send(message: str) -> None:
 
 
 async def send_when_possible(sock: socket.socket, message: bytes) -> None:
-    """Send a message as soon as the supervisor's socket has room."""
+    """Send a message as soon as the supervisor's socket has space for it."""
     while True:
         with contextlib.suppress(BlockingIOError):
             sock.send(message)
@@ -119,7 +125,7 @@ async def send_when_possible(sock: socket.socket, message: bytes) -> None:
 
 
 async def _send_queued() -> None:
-    """Send the queued messages as soon as there is room."""
+    """Send the queued messages in order, as the supervisor's socket gets space for them."""
     try:
         with contextlib.suppress(OSError), connect_to_supervisor() as sock:
             while _queue:

@@ -1,20 +1,20 @@
 """Delivers signals to a node, also while an upgrade moves it from one process to the next.
 
 A supervisor (systemd, a shell, a container) watches and signals one process, and takes the end of
-that process for the end of the node. An upgrade starts a new process, the *successor*. Signals
-then reach it in one of three ways:
+that process for the end of the node. But an upgrade starts a new process, the successor. Signals
+then reach the successor in one of three ways:
 
     1.  systemd ---------------------------------------> successor
     2.  supervisor ---> stand-in ======== channel =====> successor
     3.  systemd ------> interim stand-in == channel ===> successor    (later as in 1)
 
 1. systemd is told that the successor is its main process, and the old process ends.
-2. Other supervisors cannot be told. So the old process stays as a *stand-in*: it forwards signals
-   through a socket, the *channel*. Once its own work is done, it executes the small program
-   `stand_in`, which ends when the node does. Further upgrades pass the same channel on.
+2. Other supervisors cannot be told. So the old process stays, and stands in for the node: it
+   forwards signals through a Unix socket (`channel`). Once its own work is done, it executes the
+   small program `stand_in`, which ends when the node does. Further upgrades pass the channel on.
 3. systemd waits only for its own children. A node that a script or a release up to 0.2.0.dev0 has
-   started becomes systemd's child only when its parent ends. Until then, an extra process that runs
-   `stand_in` is the main process: the *interim* stand-in.
+   started becomes systemd's child only when its parent ends. In the interim, an extra process that
+   runs `stand_in` is systemd's main process.
 
 A supervisor may signal both a stand-in and the node, so one request to stop may arrive twice. Only
 a second signal from the same source means "stop at once".
@@ -44,20 +44,24 @@ from meshlb.node.upgrade.new_program import PROGRAM, NewProgram, small_program
 from meshlb.records import dataclass
 
 QUEUED_MAX: Final = 16
-"""The number of signals that may be queued; further ones are ignored, as they repeat the others."""
+"""The most signals that are queued; further ones are ignored, as they repeat the others."""
 
 MAIN_PID_S_MAX: Final = 15.0
-"""How long systemd may take to learn which process is the main one. The previous process waits a
-little longer for its last message."""
+"""How long systemd may take to learn which process is the main one.
+
+The previous process waits a little longer than this for the `goodbye` that ends an upgrade.
+"""
 
 EXEC_PID_VARIABLE: Final = "SYSTEMD_EXEC_PID"
 """The variable with the PID of the process that systemd has started; set since version 248."""
 
 REAP_EVERY_S: Final = 1.0
-"""How often a process that is watched in place of the node collects children that have ended."""
+"""How often a stand-in reaps the children that have ended."""
 
 _PART: Final = "signals"
+"""The name under which a bug in this module is reported."""
 _PEEK: Final = os.WEXITED | os.WNOHANG | os.WNOWAIT
+"""The flags with which `waitid` names a child that has ended, without reaping it or blocking."""
 _MESSAGE_BYTES: Final = 16
 _PEER: Final = struct.Struct("iII")
 """A `struct ucred`: the ids of a process, its user and its group."""
@@ -81,6 +85,7 @@ class SuccessorProcess:
             with trio.move_on_after(REAP_EVERY_S):
                 if not (message := await _receive(self.channel)):
                     return
+                # Each process that takes over the node sends its PID.
                 self.pid = int.from_bytes(message, "big")
             self._reap()
 
@@ -90,8 +95,9 @@ class SuccessorProcess:
             self.channel.send(bytes([number]))
 
     def _reap(self) -> None:
-        """Collect the children that have ended; the exit status of the node is for `stand_in`."""
+        """Reap the children that have ended, except the node: `stand_in` needs its exit status."""
         with contextlib.suppress(ChildProcessError):
+            # An unread message is a new PID of the node, so it is not clear which child to spare.
             while not _has_message(self.channel) and (ended := os.waitid(os.P_ALL, 0, _PEEK)):
                 if ended.si_pid == self.pid:
                     return
@@ -100,13 +106,13 @@ class SuccessorProcess:
     def stand_in(self) -> NoReturn:
         """Replace this process with a small program that ends when the node does."""
         log_output.drain()
-        # They stay blocked until that program can receive them.
+        # The signals stay blocked until that program has installed its handlers.
         signal.pthread_sigmask(signal.SIG_BLOCK, stand_in.FORWARDED)
         os.set_inheritable(self.channel.fileno(), True)
         arguments = [str(self.channel.fileno()), str(self.pid)]
         try:
             os.execve(sys.executable, small_program("stand-in", *arguments), _stand_in_env())
-        except OSError:  # The Python interpreter is gone from the disk.
+        except OSError:  # The Python interpreter is gone from the disk, so run the code here.
             sys.exit(stand_in.main(*arguments))
 
 
@@ -124,8 +130,9 @@ class Supervision:
         self._stops_by: Counter[str] = Counter()
         """How many stop signals each source has delivered."""
         self._owes_stop = False
+        """Whether `requeue_stop` has put back a stop, which the successor has to get."""
         self._distinct_stops = 0
-        """How many requests to stop that makes: the highest count of any source."""
+        """How many requests to stop there have been: the highest count of any one source."""
         self._to_stand_in: socket.socket | None = None
         """The channel to the stand-in that the supervisor watches, if there is one."""
         self._listening = trio.CancelScope()
@@ -139,7 +146,7 @@ class Supervision:
     async def run(
         self, *, is_first: bool, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Receive signals until cancelled; `is_first` if no earlier process ran this node.
+        """Receive signals until cancelled; `is_first` says that no earlier process ran this node.
 
         If systemd has started a script which then started this node, make systemd watch this
         process rather than the script.
@@ -147,20 +154,24 @@ class Supervision:
         async with trio.open_nursery() as self._nursery:
             own_pid = str(os.getpid())
             if is_first and os.environ.get(EXEC_PID_VARIABLE, own_pid) != own_pid:
-                self._nursery.start_soon(run_once, _PART, self.become_main, 0)
+                no_fallback_pid = 0
+                self._nursery.start_soon(run_once, _PART, self.become_main, no_fallback_pid)
             task_status.started()
             async for number in self._signals:
                 with Contained(_PART):
                     self._dispatch("this process", number)
 
     def requeue_stop(self) -> None:
-        """Queue a stop again that the node took while it paused, so that the handover passes it."""
+        """Put back a stop that the node received while paused, so that the successor gets it."""
         self._owes_stop = True
         with contextlib.suppress(trio.WouldBlock):
             self._queue_sender.send_nowait(signal.SIGTERM)
 
     def _dispatch(self, source: str, number: int) -> None:
-        """Queue a signal for the node, or forward it if the node has moved to a successor."""
+        """Queue a signal for the node, or forward it if the node has moved to a successor.
+
+        `source` is a label for the path by which the signal has come, used to recognise duplicates.
+        """
         if number in stand_in.STOPS:
             self._stops_by[source] += 1
             if self._stops_by[source] <= self._distinct_stops:
@@ -173,7 +184,7 @@ class Supervision:
             self._queue_sender.send_nowait(number)
 
     async def _listen(self, channel: socket.socket, source: str) -> None:
-        """Handle the signals that another process receives for this one, until it ends."""
+        """Handle the signals that another process forwards to this one, until that process ends."""
         with channel:
             await keep_running(_PART, self._dispatch_from, channel, source)
 
@@ -182,9 +193,11 @@ class Supervision:
             self._dispatch(source, message[0])
 
     async def _listen_to_stand_in(self, channel: socket.socket) -> None:
+        """Handle the signals that the stand-in forwards; if it dies, stop the node at once."""
         with self._listening:
             await keep_running(_PART, self._dispatch_from, channel, "its stand-in")
-            # Whoever killed it wanted the node to stop, and may start it again at once.
+            # The channel has closed. Whoever killed the stand-in wanted the node to stop, and may
+            # start it again at once.
             log.error("the stand-in process that the supervisor watches was killed; stopping")
             for _ in range(2):  # The second signal means "stop at once".
                 self._dispatch("its end", signal.SIGINT)
@@ -192,11 +205,11 @@ class Supervision:
     # Preparing a handover to a new process ------------------------------------------------
 
     def begin_handover(self) -> tuple[FdMessage, socket.socket | None]:
-        """Return what the new process needs to receive signals, and this end of a channel to it.
+        """Return a message with the new process's channel for signals, and our end of it.
 
-        If another process is already watched in place of this one, there is no new channel: the
-        new process gets the existing one. `stays` tells it whether the process at the other end
-        remains as its stand-in.
+        If a stand-in is already watched in place of this process, the new process gets the existing
+        channel to it, and the second result is None. The key `stays` tells the new process whether
+        the process at the other end of the channel remains as its stand-in.
         """
         self._tell_interim(stand_in.UPGRADE_BEGUN)
         if self._to_stand_in is not None:
@@ -214,10 +227,10 @@ class Supervision:
     async def finish_handover(
         self, program: NewProgram, channel: socket.socket | None
     ) -> SuccessorProcess | None:
-        """Finish the handover to `program`.
+        """Make signals reach `program` from now on, by one of the module docstring's three ways.
 
         Args:
-            channel: the result of `begin_handover`; None if there already is a stand-in.
+            channel: the socket from `begin_handover`; None if there already is a stand-in.
 
         Returns:
             The new process if this one has to stand in for it, and None if this one can end.
@@ -231,18 +244,20 @@ class Supervision:
             await program.orphan()
             await sd_notify.tell_main_process(pid)
             is_main_pid_set = True
-        await program.adopt()
+        await program.adopt()  # This does nothing if the launcher is gone.
         self._tell_interim(stand_in.UPGRADE_DONE)
+
         queued = self._take_queued_signals()
         if channel is None:
             # Way 2, with the stand-in of an earlier upgrade.
-            if signal.SIGHUP in queued:  # It came during the handover, and not by the stand-in.
+            if signal.SIGHUP in queued:  # It came during the handover, and not via the stand-in.
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGHUP)
             if self._owes_stop:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGTERM)
             return None
+
         for number in queued:
             channel.send(bytes([number]))
         if not is_main_pid_set and (queued or not has_supervisor()):
@@ -277,12 +292,13 @@ class Supervision:
         self._successor = successor
         for number in stand_in.FORWARDED:
             signal.signal(number, lambda received, _: successor.forward(received))
-        # trio delivers the signals that it has already caught by the same queue.
+        # trio delivers the signals that it has already caught through the same queue as this
+        # callback. So once the callback has run, they have been delivered.
         delivered = trio.Event()
         trio.lowlevel.current_trio_token().run_sync_soon(delivered.set)
         await delivered.wait()
-        for queued in self._take_queued_signals():
-            successor.forward(queued)
+        for queued_number in self._take_queued_signals():
+            successor.forward(queued_number)
 
     def _take_queued_signals(self) -> list[int]:
         queued = []
@@ -293,15 +309,17 @@ class Supervision:
 
     def _tell_interim(self, message: bytes) -> None:
         if self._to_interim is not None:
-            with contextlib.suppress(OSError):  # It has ended once this process is the main one.
+            # The interim stand-in ends once this process is the main one.
+            with contextlib.suppress(OSError):
                 self._to_interim.send(message)
 
     # Taking over from the previous process ------------------------------------------------
 
     def inherit(self, message: FdMessage) -> None:
-        """Receive the signals sent to the process watched so far; see `begin_handover`."""
+        """Begin to receive the signals of the process that the supervisor watches so far."""
         assert self._nursery is not None
         (channel,) = message.sockets
+        # Tell that process the node's new PID. For the message and `stays`, see `begin_handover`.
         with contextlib.suppress(OSError):
             channel.send(os.getpid().to_bytes(4, "big"))
         if message.payload["stays"]:
@@ -314,8 +332,10 @@ class Supervision:
         """The PID of the stand-in that the supervisor watches; 0 if it watches this process."""
         if self._to_stand_in is None:
             return 0
-        peer = self._to_stand_in.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
-        pid, _uid, _gid = _PEER.unpack(peer)
+        credentials = self._to_stand_in.getsockopt(
+            socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size
+        )
+        pid, _uid, _gid = _PEER.unpack(credentials)
         return int(pid)
 
     def _attach_stand_in(self, channel: socket.socket) -> None:
@@ -325,10 +345,10 @@ class Supervision:
         self._nursery.start_soon(run_once, _PART, self._listen_to_stand_in, channel)
 
     async def become_main(self, fallback_pid: int) -> None:
-        """Make this the main process for systemd once the process that started it has ended.
+        """Make this the main process for systemd, once the process that started it has ended.
 
-        Until then an interim stand-in has that role (way 3 of the diagram). If this process ends,
-        the PID `fallback_pid` becomes the main process again, unless it is 0.
+        Until then an interim stand-in has that role (way 3 in the module docstring). If this
+        process ends, the PID `fallback_pid` becomes the main process again, unless it is 0.
         """
         assert self._nursery is not None
         if has_supervisor():
@@ -346,16 +366,18 @@ class Supervision:
         self._tell_interim(stand_in.SETTLED)
 
 
-async def _start_interim(node: int, *, fallback_pid: int) -> socket.socket:
-    """Start a stand-in as interim main process until `node` can be it; return its channel."""
+async def _start_interim(node_pid: int, *, fallback_pid: int) -> socket.socket:
+    """Start a stand-in as systemd's main process until the node can be it; return its channel."""
     own_end, other_end = _socket_pair()
     with other_end:
-        arguments = small_program("stand-in", str(other_end.fileno()), str(node), str(fallback_pid))
+        arguments = small_program(
+            "stand-in", str(other_end.fileno()), str(node_pid), str(fallback_pid)
+        )
         try:
             child = await trio.lowlevel.open_process(
                 arguments, stdin=DEVNULL, pass_fds=[other_end.fileno()], env=_stand_in_env()
             )
-            await child.wait()  # It has started another process, which is not a child of this one.
+            await child.wait()  # It forks and exits at once, so that systemd adopts the fork.
         except OSError as error:
             log.error(
                 "cannot start a stand-in process: systemd may not wait for this node to stop",

@@ -1,10 +1,12 @@
 """Feeds systemd's watchdog, which restarts a node that hangs.
 
-The event loop feeds it. But on a machine with little CPU, one step of that loop, such as a large
-reload, can outlast the watchdog. So a thread feeds it too while the loop computes or waits for a
-CPU, until the step has used so much CPU time that it must be an endless loop. For some minutes,
-it also feeds it while the loop waits for a stalled disk, which no restart can help, and during a
-handover, in which the loop closes and opens the stores.
+Normally the event loop feeds it. But on a machine with little CPU, one step of that loop, such as a
+large reload, can outlast the watchdog. So a thread feeds it too, in these cases:
+
+- The loop computes or waits for a CPU, unless the step has used so much CPU time that it must be an
+  endless loop.
+- For some minutes, the loop waits for a stalled disk, which no restart can help.
+- For as long, the loop is in the handover of an upgrade, in which it closes and opens the stores.
 
 `WATCHDOG_PID` is ignored, because it still names the first process after an upgrade.
 """
@@ -28,17 +30,22 @@ from meshlb.net.start_progress import connect_to_supervisor, has_start_ended
 from meshlb.node.supervision.sd_notify import send_when_possible, watchdog_timeout_s
 
 FEED_FRACTION: Final = 0.05
-"""The pause between two messages, as a part of the timeout. A node survives a freeze that is
-shorter than the rest."""
+"""The pause between two messages, as a fraction of the watchdog's timeout.
+
+A node survives a freeze that is shorter than the remainder of the timeout.
+"""
 
 CHECK_FRACTION: Final = 0.25
-"""How often the thread looks at the event loop, as a part of the timeout."""
+"""How often the thread checks the event loop, as a fraction of the timeout."""
 
 STEP_FRACTION_MAX: Final = 0.5
-"""The CPU time after which one step of the event loop hangs, as a part of the timeout."""
+"""The CPU time after which one step of the loop counts as endless, as a fraction of the timeout."""
 
 BUSY_FRACTION_MIN: Final = 0.5
-"""The part of the time in which a slow event loop wants a CPU; a polling wait stays below it."""
+"""The fraction of the time for which the loop must run or wait for a CPU to count as busy.
+
+A loop that is stuck in a polling wait stays below it.
+"""
 
 BLOCKED_TIMEOUTS_MAX: Final = 7
 """For how many timeouts a stalled disk or one step of a handover may block the event loop."""
@@ -52,9 +59,10 @@ async def feed_watchdog(is_handing_over: Callable[[], bool]) -> None:
     timeout_s = watchdog_timeout_s()
     if not timeout_s:
         return
-    # These print a stack even if C code hangs. Our unit sends SIGALRM, and others SIGABRT. They
-    # print only that of the thread which gets the signal, normally the event loop's. The other
-    # threads keep running meanwhile, so reading their stacks could crash the handler.
+    # These handlers print a stack trace when the watchdog fires, even if C code hangs. meshlb's
+    # unit file sends SIGALRM, and others SIGABRT. They print only the stack of the thread which
+    # gets the signal, normally the event loop's. The other threads keep running meanwhile, so
+    # reading their stacks could crash the handler.
     faulthandler.register(signal.SIGALRM, STDERR, all_threads=False, chain=True)
     faulthandler.enable(STDERR, all_threads=False)
     while True:
@@ -73,7 +81,12 @@ class _Feeder:
         self._sock = sock
         self._timeout_s = timeout_s
         self._is_handing_over = is_handing_over
-        self._fed_at = self._fed_at_cpu_s = self._busy_s = 0.0
+        self._fed_at = 0.0
+        """When the event loop last fed the watchdog."""
+        self._fed_at_cpu_s = 0.0
+        """The CPU time that the event loop's thread had used by then."""
+        self._busy_s = 0.0
+        """The total time for which that thread had run or waited for a CPU, at the last check."""
         self._schedstat: int | None = None
         self._loop_clock = time.pthread_getcpuclockid(threading.get_ident())
         self._has_ended = threading.Event()
@@ -86,7 +99,8 @@ class _Feeder:
         has_thread = False
         try:
             while True:
-                self._fed_at, self._fed_at_cpu_s = time.monotonic(), time.thread_time()
+                self._fed_at = time.monotonic()
+                self._fed_at_cpu_s = time.thread_time()
                 has_thread = has_thread or self._start_thread()
                 await send_when_possible(self._sock, _ALIVE)
                 await trio.sleep(pause_s)
@@ -100,10 +114,12 @@ class _Feeder:
         return False
 
     def _feed_while_slow(self) -> None:
+        """Feed the watchdog from a thread while the event loop is slow for a good reason."""
         pause_s = CHECK_FRACTION * self._timeout_s
         while not self._has_ended.is_set():
             with Contained("watchdog"), suppress(OSError):
-                # The cheap question comes first: each system call has to wait for the GIL.
+                # The cheaper check comes first: after each system call, this thread has to wait for
+                # the GIL.
                 if self._has_computed(pause_s) or self._may_block():
                     self._sock.send(_ALIVE)
             self._has_ended.wait(pause_s)
@@ -111,6 +127,7 @@ class _Feeder:
             os.close(self._schedstat)
 
     def _may_block(self) -> bool:
+        """Return whether the loop has a good reason to block: a handover or a stalled disk."""
         if time.monotonic() - self._fed_at >= BLOCKED_TIMEOUTS_MAX * self._timeout_s:
             return False
         if self._is_handing_over():
@@ -123,14 +140,18 @@ class _Feeder:
         return step_s > STEP_FRACTION_MAX * self._timeout_s
 
     def _has_computed(self, pause_s: float) -> bool:
-        """Return whether the event loop has wanted a CPU since the last call, and not endlessly."""
-        if self._schedstat is None:  # It stays open, like the socket.
+        """Return whether the loop was busy since the last call, unless it seems endless."""
+        if self._schedstat is None:  # It stays open, as no descriptor may be free later.
             self._schedstat = os.open("/proc/self/schedstat", os.O_RDONLY)
         try:
+            # The first two fields are the main thread's time on a CPU, and its time waiting for
+            # one.
             times_ns = os.pread(self._schedstat, _SCHEDSTAT_BYTES, 0).split()[:2]
         except OSError:
             return False
-        cpu_s, queued_s = (int(each) / 1e9 for each in times_ns)
-        before_s = self._busy_s
+        cpu_s, queued_s = (int(time_ns) / 1e9 for time_ns in times_ns)
+        previous_busy_s = self._busy_s
         self._busy_s = cpu_s + queued_s
-        return self._busy_s - before_s >= BUSY_FRACTION_MIN * pause_s and not self._is_endless()
+        return (
+            self._busy_s - previous_busy_s >= BUSY_FRACTION_MIN * pause_s and not self._is_endless()
+        )

@@ -1,1 +1,1 @@
-"""A node in an upgrade: the new process, the state that it gets, and the processes that stay."""
+"""Hot upgrades: the new process, the state that it gets, and the old processes that stay."""

@@ -1,10 +1,12 @@
-"""Detects whether the container stops with this process, so that no successor could run in it.
+"""Detects whether the container stops with this process, which rules out a hot upgrade.
 
-A container stops with the first process of its PID namespace: the kernel then kills all others.
-That is either this process, or one that waits for this process and exits after it: an init for
+A container stops with the first process of its PID namespace: the kernel then kills all others. PID
+1 may be this process, or a wrapper that waits for this process and exits after it: an init for
 containers (`docker run --init`), or a shell that runs a script. A supervisor or an interactive
-shell outlives a node. This must be checked when the process starts, because a process whose parent
-exits gets another parent.
+shell, in contrast, outlives a node.
+
+This must be checked when the process starts, because a process whose parent exits gets another
+parent.
 
 Spec: pid_namespaces(7), proc(5).
 """
@@ -37,8 +39,9 @@ def ends_its_container(proc: Path = PROC) -> bool:
     if pid == FIRST:
         return True
     try:
+        # The container stops if each ancestor, up to PID 1, exits with its child.
         while (pid := _parent(proc, pid)) != FIRST:
-            if not pid:
+            if not pid:  # The chain was started from outside the namespace.
                 return _command(proc, FIRST)[0] == PAUSE
             if not _only_waits(*_command(proc, pid)):
                 return False
@@ -49,11 +52,13 @@ def ends_its_container(proc: Path = PROC) -> bool:
 
 def _parent(proc: Path, pid: int) -> int:
     """Return the parent's PID, which is 0 if the process was started from outside the namespace."""
-    # The name before these fields, in parentheses, may contain anything.
+    # The parent is the second field after the process's name. That name, in parentheses, may
+    # contain anything.
     return int((proc / str(pid) / "stat").read_text().rpartition(")")[2].split()[1])
 
 
 def _command(proc: Path, pid: int) -> tuple[str, list[str]]:
+    """Return the name of a process's program, and its arguments."""
     words = os.fsdecode((proc / str(pid) / "cmdline").read_bytes()).rstrip("\0").split("\0")
     return os.path.basename(words[0]), words[1:]
 

@@ -1,10 +1,10 @@
 """The earlier processes of this node, which still serve connections that could not move.
 
 After an upgrade, the old processes stay until those connections end, but are no longer in the
-cluster. So the current process acts for them, over a control channel to each: it keeps their
-pins alive, makes their claims, counts their connections at listeners and backends, checks their
-clients against the current access rules, tells them when to end, and kills those that
-do not. The messages are in `meshlb.workers.upgrade.control_channel`.
+cluster. So the current process acts for them, over a control channel to each. It keeps the pins
+(stick-table entries) of their sessions alive, claims new pins for them, counts their connections at
+listeners and backends, checks their clients against the current access rules, tells them when to
+end, and kills those that do not. The messages are in `meshlb.workers.upgrade.control_channel`.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -45,8 +45,10 @@ from meshlb.workers.upgrade.control_channel import ControlChannel
 from meshlb.workers.upgrade.pin_queries import answer_queries, unpack_queries
 
 PROCESSES_MAX: Final = 512
-"""The most earlier processes, which is two upgrades with the most workers. Beyond it, the oldest
-ones end their connections."""
+"""The most earlier processes; beyond that, the oldest ones have to end their connections.
+
+It is enough for two upgrades with the highest number of workers.
+"""
 
 CHECK_EVERY_S: Final = 0.25
 """How often `linger_timeout` is checked, and whether the logins of clients are still valid."""
@@ -60,18 +62,21 @@ ANSWER_S_MAX: Final = 2.0
 """How long an earlier process may take to read a message, or may exceed a query's time-out."""
 
 EXIT_FRACTION: Final = 0.1
-"""The part of the time for a stop that is reserved for an earlier process to exit."""
+"""The fraction of a stop's time-out that is reserved for an earlier process to exit."""
 
 EXIT_S_MAX: Final = 5.0
-"""How long an earlier process may outlast `shutdown_timeout` while the node runs; then it is taken
-to hang, and killed."""
+"""How long an earlier process may outlast `shutdown_timeout` while the node runs.
+
+After that it is assumed to hang, and is killed.
+"""
 
 KEYS_PER_TURN_MAX: Final = 256
-"""The most pins that are renewed before other tasks get their turn."""
+"""The most pins that are renewed before other tasks may run."""
 
 _ROOMS: Final = PayloadCodec(RoomReport)
 
 _PART: Final = "earlier processes"
+"""The name under which a bug in this module is reported."""
 
 log = structlog.get_logger()
 
@@ -83,17 +88,19 @@ class EarlierProcessRecord:
         pid: its process id; 0 before its first message.
         version: the release of its program.
         since: when it was replaced, in seconds of the monotonic clock.
-        listeners: the numbers of its clients and of its tunnels, by listener.
+        listeners: for each listener, the number of its clients and the number of its tunnels.
         websockets: the number of its WebSockets; 0 if its release does not report it.
         tunnels_of: the same for its other tunnels, by `ConnectionKind`.
-        backends: the number of its exchanges and tunnels at each backend.
+        backends: the number of its requests and tunnels at each backend.
         tunnels: the number of its tunnels, by `pool/backend`; empty if its release does not say.
         waiting: the number of its requests in the queue of each backend, by `pool/backend`.
-        logins: the terms on which its logged-in clients send further requests.
-        answers: its latest answers, by the number of the query.
+        logins: for its clients that are logged in on their connection (NTLM, Negotiate), the
+            settings and the backend that must stay the same if they are to send more requests.
+        answers: whether it has reported busy in each of its latest answers, by the query's number.
         long_lived_clients: its tunnels and long requests by local address, as of its last answer.
-        needs_review: whether a slow password check has failed since its last decisions.
-        gone_by: when it has to have exited, on the same clock; infinite until it is told to end.
+        needs_review: whether its clients have to be checked again, because a slow password check
+            has failed since the last access decisions were sent to it.
+        gone_by: when it must have exited, on the monotonic clock; infinite until it is told to end.
     """
 
     def __init__(self, channel: ControlChannel) -> None:
@@ -124,28 +131,36 @@ class EarlierProcessRecord:
         return self.gone_by < math.inf
 
     def note_holding(self, payload: Mapping[str, Any]) -> None:
-        """Store what the process has reported."""
+        """Store the payload of the message `holding`, which lists the process's connections."""
         self.listeners = {
-            str(name): (int(c), int(t)) for name, (c, t) in payload["listeners"].items()
+            str(name): (int(clients), int(tunnels))
+            for name, (clients, tunnels) in payload["listeners"].items()
         }
         self.websockets = int(payload.get("websockets", 0))
         self.tunnels_of = Counter(
-            {str(kind): int(n) for kind, n in payload.get("kinds", {}).items()}
+            {str(kind): int(count) for kind, count in payload.get("kinds", {}).items()}
         )
-        self.backends = {_backend_ref(at): int(count) for at, count in payload["backends"]}
-        self.tunnels = {str(at): int(count) for at, count in payload.get("tunnels", {}).items()}
-        self.waiting = {str(at): int(count) for at, count in payload.get("waiting", {}).items()}
+        self.backends = {
+            _backend_ref(backend): int(count) for backend, count in payload["backends"]
+        }
+        self.tunnels = {
+            str(label): int(count) for label, count in payload.get("tunnels", {}).items()
+        }
+        self.waiting = {
+            str(label): int(count) for label, count in payload.get("waiting", {}).items()
+        }
         self.logins = [
-            LoginTerms(name, mark, _backend_ref(at)) for name, mark, at in payload["logins"]
+            LoginTerms(listener, fingerprint, _backend_ref(backend))
+            for listener, fingerprint, backend in payload["logins"]
         ]
 
     def revoke_access_decisions(self) -> None:
-        """Make the process have its clients checked against the access rules again soon."""
+        """Make the process ask again soon whether the access rules admit its clients."""
         self.needs_review = True
 
     def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
-        """Tell the process to close its connections of these rooms, unless it hangs."""
-        if self.channel.has_room:
+        """Tell the process to close its connections of these rooms (shared sessions)."""
+        if self.channel.has_room:  # The queue of a process that hangs fills up.
             self.channel.put("close_rooms", places=room_backends)
 
     def stop(self, within_s: float) -> None:
@@ -170,11 +185,11 @@ class EarlierProcesses:
     """All earlier processes of this node.
 
     Attributes:
-        all: those that have not ended.
-        has_had_any: whether there ever was one.
-        watched_pid: the process that the supervisor watches in place of this one; 0: none.
-        on_connections: called with the connections that they have at each listener, on a change.
-        on_rooms: called with the reports on their rooms.
+        all: the earlier processes that have not ended.
+        has_had_any: whether there ever was an earlier process.
+        watched_pid: the process that the supervisor watches in place of this one; 0 if none.
+        on_connections: called with their number of connections at each listener, when it changes.
+        on_rooms: called with their reports on the connections of rooms (shared sessions).
     """
 
     def __init__(self, plane: DataPlane) -> None:
@@ -186,6 +201,7 @@ class EarlierProcesses:
         self.has_had_any = False
         self.watched_pid = 0
         self._connections: dict[str, int] = {}
+        """The connections at each listener, as last passed to `on_connections`."""
         self._entered: Counter[Backend] = Counter()
         """How many connections `_count` has added to each backend for the earlier processes."""
         self._counted = WorkerCounters()
@@ -208,7 +224,7 @@ class EarlierProcesses:
                     self._has_some = trio.Event()
 
     def adopt(self, sock: socket.socket) -> None:
-        """Own `sock`, the channel to an earlier process."""
+        """Take ownership of `sock`, the control channel to an earlier process, and serve it."""
         assert self._nursery is not None
         process = EarlierProcessRecord(ControlChannel(sock))
         self.all.append(process)
@@ -216,52 +232,57 @@ class EarlierProcesses:
         self._plane.access_review.on_expiry = self._review
         self._plane.cut_offs.on_cut_off = self._cut_off
         self._has_some.set()
+        # The first message also promises that this process answers queries about pins.
         process.channel.put("review", answers_questions=True)
         self._nursery.start_soon(run_once, _PART, self._serve, process)
 
     async def _serve(self, process: EarlierProcessRecord) -> None:
+        """Handle the messages of `process` until its channel closes, and then forget it."""
         await run_once(_PART, process.channel.run, partial(self._handle, process))
         self.all.remove(process)
+        # An empty first report withdraws all that the process has reported.
         self.on_rooms(process, RoomReport(is_first=True, rows=()))
         self._count()
 
     async def _handle(self, process: EarlierProcessRecord, message: FdMessage) -> None:
-        message.close()
+        message.close()  # None of these messages needs its sockets.
         payload = message.payload
         match message.what:
             case "hello":
-                process.pid, process.version = int(payload["pid"]), str(payload["version"])
+                process.pid = int(payload["pid"])
+                process.version = str(payload["version"])
                 process.since = time.monotonic() - float(payload["age_s"])
-            case "holding":
+            case "holding":  # The connections that it has now.
                 process.note_holding(payload)
                 self._count()
-            case "counted":
+            case "counted":  # By how much its counters have grown.
                 self._counted.retire(WorkerCounters.unpack_known(payload["counts"]))
-            case "sessions":
+            case "sessions":  # The pins that its connections still use.
                 for number, (key, ttl_s) in enumerate(payload["keys"], 1):
                     ttl_s = min(float(ttl_s), LIFETIME_S_MAX)
                     self._plane.tunnels.renew_pins(SessionKey(key), ttl_s)
                     if number % KEYS_PER_TURN_MAX == 0:
                         await trio.lowlevel.checkpoint()
-            case "rooms":  # The codec checks the types.
+            case "rooms":
                 report = payload["is_first"], payload["rows"], payload.get("writing", ())
+                # Packing and unpacking the report makes the codec check its types.
                 self.on_rooms(process, _ROOMS.unpack(pack(report)))
-            case "questions":
+            case "questions":  # Its claims and look-ups of pins.
                 assert self._nursery is not None
                 queries = unpack_queries(payload["questions"])
                 self._nursery.start_soon(run_once, _PART, self._answer, process, queries)
-            case "judge":
+            case "judge":  # It asks whether the current access rules admit its clients.
                 access_decisions = [
                     judge(
                         self._plane,
                         listener,
-                        ClientCredentials.unpack(packed),
+                        ClientCredentials.unpack(packed_credentials),
                         process.revoke_access_decisions,
                     )
-                    for listener, packed in payload["admissions"]
+                    for listener, packed_credentials in payload["admissions"]
                 ]
                 process.channel.put("verdicts", verdicts=access_decisions)
-            case "answer":
+            case "answer":  # The reply to `ask`.
                 number = int(payload["number"])
                 keep_newest(process.answers, number, bool(payload["is_busy"]), ANSWERS_MAX)
                 process.long_lived_clients = payload.get("lasting", process.long_lived_clients)
@@ -271,45 +292,59 @@ class EarlierProcesses:
         process.channel.put("pins", answers=await answer_queries(self._plane.table, queries))
 
     def _check(self) -> None:
-        node = self._plane.settings.node
+        """Enforce the time limits of the earlier processes, and the validity of their logins."""
+        node_settings = self._plane.settings.node
         for process in self.all:
             if time.monotonic() >= process.gone_by:
                 self._kill(process)
             elif process.needs_review:
                 process.needs_review = False
                 process.channel.put("review")
-        staying = sorted((p for p in self.all if not p.is_stopping), key=lambda p: -p.since)
-        for number, process in enumerate(staying):
+
+        # The newest come first, so that the oldest are the ones beyond `PROCESSES_MAX`.
+        lingering = sorted(
+            (process for process in self.all if not process.is_stopping),
+            key=lambda process: -process.since,
+        )
+        for rank, process in enumerate(lingering):
             age_s = time.monotonic() - process.since
-            is_late = age_s >= node.linger_timeout_s
-            is_introduced = process.pid or age_s >= EXIT_S_MAX  # It may never send its `hello`.
-            if is_introduced and (is_late or number >= PROCESSES_MAX):
+            has_timed_out = age_s >= node_settings.linger_timeout_s
+            # Wait for its `hello`, which has its PID and age, but not forever: it may never come.
+            may_be_stopped = process.pid or age_s >= EXIT_S_MAX
+            if may_be_stopped and (has_timed_out or rank >= PROCESSES_MAX):
                 log.warning(
                     "closing the connections of an earlier process",
                     pid=process.pid,
                     connections=process.connections,
-                    reason="linger_timeout has passed" if is_late else "there are too many",
+                    reason="linger_timeout has passed" if has_timed_out else "there are too many",
                 )
-                process.stop(node.shutdown_timeout_s)
-            ended = [
-                each for each in process.logins if not each.hold_in(self._plane, self._fingerprints)
+                process.stop(node_settings.shutdown_timeout_s)
+            invalid_logins = [
+                login
+                for login in process.logins
+                if not login.hold_in(self._plane, self._fingerprints)
             ]
-            if ended and process.channel.is_flushed:
-                process.channel.put("dismiss", logins=ended)
+            if invalid_logins and process.channel.is_flushed:
+                process.channel.put("dismiss", logins=invalid_logins)
+
         self._count()  # Backends may have been discovered.
         for backend in self._entered:
-            if backend.is_cut_off:  # A process may have missed the order, or was still connecting.
+            # Repeat the command to reset connections: a process may have missed it, or may still
+            # have been connecting.
+            if backend.is_cut_off:
                 self._cut_off(CutOffServer.of(backend), is_repeated=True)
 
     def _kill(self, process: EarlierProcessRecord) -> None:
         """Get rid of a process that was told to end and has not."""
         fields = {"pid": process.pid, "connections": process.connections}
+        # The supervisor would take the end of the process that it watches for the end of the node.
         if process.pid in (0, self.watched_pid):
             reason = "the supervisor watches it" if process.pid else "its process id is unknown"
             log.error("earlier process hangs and cannot be killed", reason=reason, **fields)
         else:
             log.warning("earlier process did not exit in time; killing it", **fields)
-            # The id is still its own, because its channel would have closed with its exit.
+            # The PID cannot have been reused: if the process had exited, its channel would have
+            # closed.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.kill(process.pid, signal.SIGKILL)
         process.channel.close()
@@ -318,26 +353,34 @@ class EarlierProcesses:
 
     def _count(self) -> None:
         """Add the connections of earlier processes to the counts of backends and listeners."""
-        wanted: Counter[Backend] = Counter()
-        connections: Counter[str] = Counter()
+        at_backends: Counter[Backend] = Counter()
+        at_listeners: Counter[str] = Counter()
         for process in self.all:
-            connections.update({name: sum(both) for name, both in process.listeners.items()})
+            at_listeners.update(
+                {
+                    name: sum(clients_and_tunnels)
+                    for name, clients_and_tunnels in process.listeners.items()
+                }
+            )
             for ref, count in process.backends.items():
                 if (backend := ref.find(self._plane)) is not None:
-                    wanted[backend] += count
-        for backend in (wanted - self._entered).elements():
+                    at_backends[backend] += count
+
+        # Apply only the difference from the last call, one connection at a time.
+        for backend in (at_backends - self._entered).elements():
             backend.enter()
-        for backend in (self._entered - wanted).elements():
+        for backend in (self._entered - at_backends).elements():
             backend.leave()
-        self._entered = wanted
-        if connections != self._connections:
-            self._connections = dict(connections)
+        self._entered = at_backends
+
+        if at_listeners != self._connections:
+            self._connections = dict(at_listeners)
             self.on_connections(self._connections)
 
     def counted(self) -> WorkerCounters:
         """Return the earlier processes' counters for listeners and backends that still exist."""
         self._plane.stats.forget_removed(self._counted.proxy)
-        return total([self._counted])
+        return total([self._counted])  # A copy, which the caller may change.
 
     def counters(self) -> WorkerCounters:
         """Return `counted`, plus the connections that earlier processes have open."""
@@ -348,11 +391,11 @@ class EarlierProcesses:
             for name, (clients, tunnels) in process.listeners.items():
                 counters.proxy.listeners.setdefault(name, ListenerCounters()).connections += clients
                 counters.tunnels += tunnels
-            for at, count in still_there(process.waiting, self._plane.pools).items():
-                counters.proxy.queues.setdefault(at, QueueCounters()).waiting += count
+            for backend_label, count in still_there(process.waiting, self._plane.pools).items():
+                counters.proxy.queues.setdefault(backend_label, QueueCounters()).waiting += count
         return counters
 
-    # Orders
+    # Commands
 
     def follow_settings(self) -> None:
         """Apply new settings of the data plane to the connections of earlier processes."""
@@ -362,17 +405,25 @@ class EarlierProcesses:
         self._review()
 
     def _review(self) -> None:
+        """Make all earlier processes ask again whether the access rules admit their clients."""
         for process in self.all:
             process.channel.put("review")
 
     def close_surplus(
         self, process: EarlierProcessRecord, count: int, kind: ConnectionKind
     ) -> None:
-        """Make `process` close tunnels; it does not know itself which backends still serve."""
-        found = ((ref, ref.find(self._plane)) for ref in process.backends)
-        serving = [ref for ref, backend in found if backend and backend.accepts_pinned]
+        """Make `process` close `count` tunnels of this kind, for a rebalance.
+
+        The command lists the backends that still serve, because the process cannot know that
+        itself.
+        """
+        resolved = ((ref, ref.find(self._plane)) for ref in process.backends)
+        serving_backends = [ref for ref, backend in resolved if backend and backend.accepts_pinned]
         if process.channel.is_flushed:
-            process.channel.put("surplus", websockets=count, kind=kind.value, backends=serving)
+            # The key "websockets" holds the count for every kind.
+            process.channel.put(
+                "surplus", websockets=count, kind=kind.value, backends=serving_backends
+            )
 
     def close_tunnels(
         self, backend: BackendRef, upto: int, keys: tuple[SessionKey, ...] = ()
@@ -386,22 +437,26 @@ class EarlierProcesses:
         """Make earlier processes reset their connections to `server`."""
         ref = server.pool, server.name, server.address
         for process in self.all:
+            # A repetition is not queued behind messages that the process has yet to read.
             if process.channel.is_flushed or not is_repeated:
                 process.channel.put("cut_off", backend=ref, ips=server.ips)
-                if server.ips == ALL_ADDRESSES:  # Releases up to 0.3.2 know only this order.
+                if server.ips == ALL_ADDRESSES:
+                    # Releases up to 0.3.2 know only this command; `POSITIONS` selects all tunnels.
                     process.channel.put("close", backend=ref, upto=POSITIONS)
 
     async def ask(self, what: str, *, timeout_s: float, **payload: Any) -> bool:
-        """Send the query `what` to all earlier processes; return whether any reports busy."""
+        """Send the query `what` to all earlier processes; return whether any answers "busy"."""
         number = next(self._numbers)
-        asked = list(self.all)
-        for process in asked:
+        recipients = list(self.all)
+        for process in recipients:
             process.channel.put(what, number=number, **payload)
         await _until(
-            lambda: all(number in each.answers or each not in self.all for each in asked),
+            lambda: all(
+                number in recipient.answers or recipient not in self.all for recipient in recipients
+            ),
             timeout_s=timeout_s + ANSWER_S_MAX,
         )
-        return any(process.answers.get(number) for process in asked)
+        return any(process.answers.get(number) for process in recipients)
 
     async def stop(self, *, timeout_s: float) -> None:
         """Make earlier processes close their connections, and kill those left on time-out."""
@@ -412,7 +467,10 @@ class EarlierProcesses:
             self._kill(process)
 
     async def next_control_sockets(self) -> list[socket.socket]:
-        """Return a new channel to each earlier process, for the successor; used after `release`."""
+        """Return a new control channel to each earlier process, for the process that takes over.
+
+        The earlier processes switch to these channels when `release` closes the present ones.
+        """
         sockets = []
         for process in list(self.all):
             ours, theirs = socket.socketpair()
@@ -430,7 +488,7 @@ class EarlierProcesses:
         await _until(lambda: not self.all, timeout_s=ANSWER_S_MAX)
 
 
-async def _until(is_so: Callable[[], bool], *, timeout_s: float) -> None:
+async def _until(condition: Callable[[], bool], *, timeout_s: float) -> None:
     with trio.move_on_after(timeout_s):
-        while not is_so():  # noqa: ASYNC110 - it depends on many processes
+        while not condition():  # noqa: ASYNC110 - it depends on many processes
             await trio.sleep(POLL_S)

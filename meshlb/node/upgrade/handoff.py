@@ -1,9 +1,11 @@
-"""The state that a membership leaves to the next one, in this process or in that of an upgrade.
+"""The state that a node carries over an upgrade, into the new process or back into the old one.
 
 For example, a drained node must still be drained after an upgrade. The state travels in the message
-`sockets` (see `upgrading`). Releases may differ, so a reader ignores keys that it does not know,
-and takes the default for those that are missing. `tests/upgrade-state.toml` lists all state of a
-node, and says which of it is here.
+`sockets` (see `upgrading`). If the upgrade fails, the old process rejoins the cluster with it.
+
+The two processes may run different releases, so a reader ignores keys that it does not know, and
+takes the default for those that are missing. `tests/upgrade-state.toml` lists all state of a node,
+and says which of it is here.
 """
 
 import time
@@ -18,19 +20,20 @@ from meshlb.net.fd_passing import FdMessage
 class NodeState(NamedTuple):
     """What a node knows that is neither in its configuration nor on its disk.
 
-    All times are of the machine's monotonic clock.
+    Unless stated otherwise, times are of the machine's monotonic clock. The names of the fields are
+    keys in the message, which other releases read.
     """
 
     members: Mapping[NodeName, float] = MappingProxyType({})
     """When each live member became alive."""
     addresses: Mapping[str, tuple[float, str]] = MappingProxyType({})
-    """Since when this node holds each of its floating addresses, and why."""
+    """For each floating address (virtual IP) that this node holds: since when, and why."""
     is_drained: bool = False
     """Whether an operator keeps new clients away from this node."""
     pinged: Sequence[str] = ()
-    """The machines that have answered this node's pings well."""
+    """The machines that have answered this node's pings reliably."""
     backends: Mapping[str, Any] | None = None
-    """The addresses and the health of backends, see `upstream.upgrade`; None: not known."""
+    """The addresses and the health of backends, see `upstream.upgrade`; None if unknown."""
     admitted: Sequence[bytes] = ()
     """How much of their rate limits clients have used up; see `Limits.known`."""
     redis: dict[str, Any] | None = None
@@ -46,7 +49,7 @@ class NodeState(NamedTuple):
     events: Sequence[Sequence[Any]] = ()
     """The recent events, with times of the wall clock; see `logs.recent_events`."""
     onsets: Mapping[str, str] = MappingProxyType({})
-    """When each finding was first seen; see `monitoring.findings.incidents`."""
+    """When each problem in `meshlb status` was first seen; see `monitoring.findings.incidents`."""
     outages: Mapping[str, Any] | None = None
     """The state of `core.monitoring.outages.OutageDetector`."""
     backends_since: Sequence[Sequence[Any]] = ()
@@ -56,16 +59,17 @@ class NodeState(NamedTuple):
     rule_faults: Sequence[Sequence[str]] = ()
     """The sticky rules that do not work; see `RuleChecks.pack`."""
     fitness: Mapping[str, Any] | None = None
-    """The duties that this node has given up, and its usual round trips; see `Fitness.pack`."""
+    """The duties that this sick node has given up, and its usual round trips; see `Fitness.pack`.
+    """
     revoked: Sequence[Sequence[Any]] = ()
-    """The kind and the digest of each revoked credential; a tool may have deleted its history."""
+    """The kind and digest of each revoked credential; a tool may delete their record on disk."""
     used_addresses: Sequence[str] = ()
     """The floating addresses at which this node may have connections, even after a lapsed lease."""
 
     def members_by(self, now: float) -> dict[NodeName, float]:
-        """Return the times of members converted to another clock, which now shows `now`."""
-        ahead_s = time.monotonic() - now
-        return {name: since - ahead_s for name, since in self.members.items()}
+        """Return `members` with their times converted to another clock, which now shows `now`."""
+        offset_s = time.monotonic() - now
+        return {name: since - offset_s for name, since in self.members.items()}
 
     def pack(self) -> dict[str, Any]:
         """Return the payload of the message `sockets`."""
@@ -76,7 +80,7 @@ class NodeState(NamedTuple):
 
     @classmethod
     def of(cls, sockets: FdMessage | None) -> "NodeState":
-        """Return the state that came with the previous process's message, if there is one."""
+        """Return the state in the previous process's message; the defaults if there is none."""
         payload = {} if sockets is None else sockets.payload
         state = {
             key: value for key, value in payload.get("state", {}).items() if key in cls._fields

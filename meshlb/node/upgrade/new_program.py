@@ -1,9 +1,9 @@
 """The process of the new program in an upgrade: its start, its parent, and its end if it fails.
 
 systemd waits only for its own children, and checks the parent when it gets a new `MAINPID`. So
-under systemd the new program is the child of a small *launcher*. Once the upgrade has succeeded the
-launcher is killed, and the program becomes a child of systemd although the old one still runs.
-Until then the launcher passes the program's exit status on.
+under systemd the old process starts a small launcher, which starts the new program. Once the
+upgrade has succeeded the launcher is killed, and the orphaned program becomes a child of systemd
+although the old process still runs. Until then the launcher passes the program's exit status on.
 
 Decision: docs/adr/0042-a-small-process-stands-in-for-a-node.md.
 """
@@ -24,7 +24,7 @@ EXIT_S_MAX: Final = 0.5
 """How long a program that has failed may take to exit on its own, before it is killed."""
 
 PROGRAM: Final = "MESHLB_PROGRAM"
-"""The environment variable with the text of a `small_program`."""
+"""The environment variable that holds the source code which `small_program` runs."""
 
 _LAUNCHER: Final = """
 import os, sys
@@ -40,14 +40,20 @@ os.write(int(line), b"%d" % pid)
 status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 sys.exit(status if status >= 0 else 128 - status)
 """
-"""The launcher's text. It reports the process id of the program, or an errno with a minus sign."""
+"""The launcher's source code.
+
+Its arguments are two file descriptors, and the program's command. To the descriptor `line` it
+writes the PID of the program, or an errno with a minus sign. The program inherits the descriptor
+`passed`.
+"""
 
 
 def upgrade_command() -> list[str]:
     """Return the command that starts the installed release with this process's arguments.
 
-    pip and dpkg replace a program in place. The archive gives each release a Python of its own,
-    with a link to the command of whichever release is current.
+    pip and dpkg replace a program in place, so the same command will do. meshlb's standalone
+    archive instead gives each release a Python of its own, with a link `upgrade-to` to the command
+    of whichever release is current.
     """
     try:
         return [os.readlink(os.path.join(sys.prefix, "upgrade-to")), *sys.argv[1:]]
@@ -55,13 +61,13 @@ def upgrade_command() -> list[str]:
         return [sys.executable, *sys.orig_argv[1:]]
 
 
-def small_program(role: str, *words: str) -> list[str]:
-    """Return the command that runs the text in the variable `PROGRAM` with the arguments `words`.
+def small_program(role: str, *arguments: str) -> list[str]:
+    """Return a command that runs the Python source in the environment variable `PROGRAM`.
 
-    Lists of processes show `role`, and not the text.
+    Process lists such as `ps` show `role` and the arguments, and not the whole source.
     """
-    run = f"import os; exec(os.environ.pop('{PROGRAM}'))  # meshlb {role}"
-    return [sys.executable, "-I", "-S", "-c", run, *words]
+    bootstrap = f"import os; exec(os.environ.pop('{PROGRAM}'))  # meshlb {role}"
+    return [sys.executable, "-I", "-S", "-c", bootstrap, *arguments]
 
 
 class NewProgram:
@@ -75,6 +81,7 @@ class NewProgram:
         """Watch the program `pid`, which is `child` or the child of `child`."""
         self._child = child
         self._is_adopted = False
+        """Whether this process has replaced the launcher as the program's parent."""
         self.pid = pid
 
     @classmethod
@@ -89,16 +96,17 @@ class NewProgram:
         if not by_launcher:
             child = await trio.lowlevel.open_process(argv, pass_fds=[passed], env=environment)
             return cls(child, child.pid)
-        here, there = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with here:
-            with there:
-                fds = [there.fileno(), passed]
+
+        our_end, launcher_end = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with our_end:
+            with launcher_end:
+                fds = [launcher_end.fileno(), passed]
                 launcher = small_program("launcher", *map(str, fds), *argv)
                 child = await trio.lowlevel.open_process(
                     launcher, pass_fds=fds, env={**environment, PROGRAM: _LAUNCHER}
                 )
-            pid = int(await here.recv(16) or 0)
-        if pid <= 0:
+            pid = int(await our_end.recv(16) or 0)
+        if pid <= 0:  # This is a negated errno, or 0 if the launcher has reported nothing.
             await child.wait()
             raise OSError(-pid, os.strerror(-pid) if pid else "its launcher has ended")
         return cls(child, pid)
@@ -117,6 +125,7 @@ class NewProgram:
     async def adopt(self) -> None:
         """End the launcher, and become the parent of the program in its place."""
         if self.has_launcher:
+            # As a subreaper, this process gets the orphan instead of the supervisor.
             stand_in.adopt_orphans()
             await self.orphan()
             stand_in.adopt_orphans(wanted=False)
@@ -131,10 +140,11 @@ class NewProgram:
         return await self._wait()
 
     async def _wait(self) -> int:
+        """Wait for the program's exit status: directly if it is adopted, else via `_child`."""
         while self._is_adopted:
             try:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)  # noqa: ASYNC222 - no wait
-            except ChildProcessError:  # The launcher had collected it.
+            except ChildProcessError:  # The launcher had reaped it already.
                 break
             if pid:
                 return os.waitstatus_to_exitcode(status)

@@ -34,45 +34,59 @@ class UpgradeCheck(NamedTuple):
     """What an upgrade would do; the fields are those of `UpgradeReport`."""
 
     installed: str = ""
+    """The version of the installed program; empty if it is unknown."""
     has_changes: bool = False
+    """Whether the configuration file has changes that a reload cannot apply."""
     faults: Sequence[str] = ()
+    """The reasons why the upgrade would fail."""
 
 
-def obstacles(old: Settings, new: Settings, found: Iterable[Difference]) -> Iterator[str]:
-    """Yield why an upgrade of one node cannot apply the differences `found` in `new`."""
-    yield from (f"{each}; {each.restart_steps}" for each in found if each.restart_steps)
+def obstacles(old: Settings, new: Settings, changes: Iterable[Difference]) -> Iterator[str]:
+    """Yield the reasons why an upgrade of one node cannot apply these changes of its settings."""
+    yield from (f"{change}; {change.restart_steps}" for change in changes if change.restart_steps)
     yield from unusable_new_ports(old, new)
 
 
 async def check_installed(path: Path, settings: Settings) -> UpgradeCheck:
-    """Ask the installed program about the file at `path`, for a node that runs with `settings`."""
+    """Check whether the installed program could take over with the configuration at `path`.
+
+    `settings` are those with which the node runs now.
+    """
 
     def compare() -> UpgradeCheck:
         new = load(path)
-        late = [each for each in differences(settings, new) if each.needs_restart]
-        return UpgradeCheck(installed, bool(late), [*obstacles(settings, new, late)])
+        beyond_reload = [change for change in differences(settings, new) if change.needs_restart]
+        return UpgradeCheck(
+            installed, bool(beyond_reload), [*obstacles(settings, new, beyond_reload)]
+        )
 
     installed = ""
     try:
         with trio.fail_after(PROGRAM_S_MAX):
-            installed = (await _output("--version")).partition("version ")[2].split(",")[0].strip()
+            version_output = await _output("--version")
+            installed = version_output.partition("version ")[2].split(",")[0].strip()
+            # If it is this very release, `compare` checks the file in this process.
             if installed != __version__:
                 await _output("check", str(path))
     except ConfigError as error:
-        whose = f"meshlb {installed} refuses" if installed else "the installed program fails:"
-        return UpgradeCheck(installed, faults=[f"{whose} {fault}" for fault in error.faults])
+        prefix = f"meshlb {installed} refuses" if installed else "the installed program fails:"
+        return UpgradeCheck(installed, faults=[f"{prefix} {fault}" for fault in error.faults])
     except (OSError, trio.TooSlowError) as error:
         reason = str(error) or f"no result within {PROGRAM_S_MAX:g} s"
         return UpgradeCheck(faults=[f"the installed program does not run: {reason}"])
+
     try:
         return await in_own_thread(compare)
-    except ConfigError as error:  # Another release has accepted it, and may know more options.
+    except ConfigError as error:
+        # If another release is installed, it has accepted the file above, and may know more
+        # options than this one.
         faults = _in_file(path, error) if installed == __version__ else ()
         return UpgradeCheck(installed, faults=faults)
 
 
 async def check_release(path: Path, release: str) -> UpgradeCheck:
-    """Check the file at `path` for an earlier `release`, which need not be installed."""
+    """Check whether an earlier `release`, which need not be installed, accepts the file."""
+    # `UNKNOWN_TO` lists, for each release, the options that it does not have yet.
     if release not in UNKNOWN_TO:
         return UpgradeCheck(faults=[f"meshlb {__version__} does not know the options of {release}"])
     try:
@@ -83,16 +97,24 @@ async def check_release(path: Path, release: str) -> UpgradeCheck:
 
 
 def downgrade_warnings(
-    release: str, keys: ClusterKeys | None, cookies: Iterable[KeyRule], unfinished: Iterable[str]
+    release: str,
+    keys: ClusterKeys | None,
+    cookie_rules: Iterable[KeyRule],
+    unfinished_rotations: Iterable[str],
 ) -> Iterator[str]:
-    """Yield warnings about a downgrade to `release`; `unfinished` names open rotations."""
+    """Yield warnings about a downgrade to `release`; only 0.4.1 has any.
+
+    Args:
+        cookie_rules: the sticky rules that set a load-balancer cookie.
+        unfinished_rotations: the labels of the credentials whose rotation is not finished.
+    """
     if release != "0.4.1":
         return
     if keys is not None and keys.retired_at_s:
         now_s = keys.clock_ms() / 1_000
-        for advice in _cookie_advice(cookies, min(keys.retired_at_s, now_s + 1), now_s):
+        for advice in _cookie_advice(cookie_rules, min(keys.retired_at_s, now_s + 1), now_s):
             yield f"meshlb {release} cannot read the cookies of a replaced secret, so {advice}"
-    for label in unfinished:
+    for label in unfinished_rotations:
         yield (
             f"meshlb {release} cannot continue a rotation, so clients may be locked out; first run"
             f" `meshlb keys rotate {label} --finish`"
@@ -101,22 +123,26 @@ def downgrade_warnings(
 
 def _cookie_advice(rules: Iterable[KeyRule], retired_at_s: float, now_s: float) -> Iterator[str]:
     """Yield which clients may still depend on a retired secret's cookies, and what helps them."""
-    valid = [rule for rule in rules if retired_at_s + (rule.max_age_s or math.inf) > now_s]
-    if not valid:
+    # The rules under which a cookie from before the retirement is not too old yet.
+    affected_rules = [rule for rule in rules if retired_at_s + (rule.max_age_s or math.inf) > now_s]
+    if not affected_rules:
         return
+
+    # When the last such cookie of an idle client stops being valid.
     until_s = retired_at_s + max(
         min(
             rule.max_age_s or math.inf,
             math.inf if rule.cookie.outlives_pin else rule.ttl_s + rule.reseal_s,
         )
-        for rule in valid
+        for rule in affected_rules
     )
-    idle = "clients that have not been back since may lose their backend"
+    warning = "clients that have not been back since may lose their backend"
     if until_s == math.inf:
-        yield f"{idle}; some sessions never expire, so wait until your clients have been back"
+        yield f"{warning}; some sessions never expire, so wait until your clients have been back"
     elif until_s > now_s:
+        # The seconds are not shown, so round up to the next minute.
         until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(until_s + 60))
-        yield f"{idle}; if you can, wait until {until}"
+        yield f"{warning}; if you can, wait until {until}"
     # Such clients keep their pins alive, and no node knows which cookie they have.
     yield (
         "clients that ignore new cookies, or have only kept a WebSocket or stream open since, may"
@@ -126,19 +152,25 @@ def _cookie_advice(rules: Iterable[KeyRule], retired_at_s: float, now_s: float) 
 
 
 def _in_file(path: Path, error: ConfigError) -> list[str]:
+    """Return the faults of `error`, each beginning with a file: `path`, unless it has its own."""
     return [fault if fault.startswith("/") else f"{path}, {fault}" for fault in error.faults]
 
 
 async def _output(*arguments: str) -> str:
-    """Run the installed program; if it fails, raise `ConfigError` with its errors."""
+    """Run the installed program, and return its output; on failure, raise `ConfigError`."""
     command = upgrade_command()
+    # Drop this process's own arguments from the end of the command.
     program = command[: len(command) - len(sys.argv[1:])]
     try:
-        ran = await trio.run_process(
+        completed = await trio.run_process(
             [*program, *arguments], capture_stdout=True, capture_stderr=True
         )
     except subprocess.CalledProcessError as error:
         lines = error.stderr.decode(errors="replace").splitlines()
-        own = [line.removeprefix("meshlb: ") for line in lines if line.startswith("meshlb: ")]
-        raise ConfigError(own or lines[-1:] or [f"exit status {error.returncode}"]) from None
-    return ran.stdout.decode(errors="replace")
+        own_messages = [
+            line.removeprefix("meshlb: ") for line in lines if line.startswith("meshlb: ")
+        ]
+        raise ConfigError(
+            own_messages or lines[-1:] or [f"exit status {error.returncode}"]
+        ) from None
+    return completed.stdout.decode(errors="replace")

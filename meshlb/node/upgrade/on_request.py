@@ -1,7 +1,7 @@
 """Upgrades that another member asks for, so that one admin API can upgrade a whole cluster.
 
-A node remembers nothing of the whole job: the command decides whose turn it is, see
-`meshlb.cli.steer.rolling_upgrade`.
+No node keeps track of the rolling upgrade as a whole: the CLI command decides which node is next,
+see `meshlb.cli.steer.rolling_upgrade`.
 
 Spec: protocol/spec/broadcast.md, B120.
 """
@@ -27,14 +27,17 @@ from meshlb.wire.upgrades import UpgradeQuery, UpgradeReport
 from meshlb.wire.versions import Feature
 
 REPORT_S_MAX: Final = 2.0
+"""How long members may take to report their state; then they are missing from the result."""
+
 CHECK_S_MAX: Final = 90.0
-"""How long members may take to report, and to check; then they are missing from the result."""
+"""How long members may take if they also have to check their files and the installed program."""
 
 UPGRADING: Final = "its upgrade is under way"
+"""The reason that a node reports for not being ready; other members compare with this text."""
 
 
 class RequestedUpgrades:
-    """Asks all members about their upgrades, and answers them, during one membership."""
+    """Asks all members about their upgrades, and answers their queries about this node."""
 
     def __init__(
         self,
@@ -47,7 +50,13 @@ class RequestedUpgrades:
         why_not_ready: Callable[[], str],
         losses: Callable[[str], Iterable[str]],
     ) -> None:
-        """`upgrade` begins the upgrade of this node, whose configuration is at `path`."""
+        """Store the dependencies; `run` starts to answer.
+
+        Args:
+            path: this node's configuration file.
+            upgrade: begins the upgrade of this node.
+            losses: returns warnings about what a downgrade to the given release would break.
+        """
         self._mesh = mesh
         self._upgrader = upgrader
         self._reloader = reloader
@@ -58,6 +67,7 @@ class RequestedUpgrades:
         self._ordered = trio.Event()
         self._one_check = trio.Lock()
         self._refusals: Sequence[str] = ()
+        """Why this node has refused the upgrade that was last requested; empty if it has not."""
         self._inquiry = Inquiry(
             mesh,
             "upgrade",
@@ -75,17 +85,18 @@ class RequestedUpgrades:
             nursery.start_soon(self._inquiry.run)
             while True:
                 await self._ordered.wait()
-                with Contained("upgrades") as attempt:
-                    # This node already reports `UPGRADING`, so of two at once, one notices.
+                with Contained("upgrades") as containment:
+                    # This node already reports `UPGRADING`. So if two nodes are told to upgrade at
+                    # the same time, at least one of them notices the other.
                     self._refusals = tuple(
                         f"{name} is being upgraded too; run only one upgrade at a time"
-                        for name, each in (await self.ask(UpgradeQuery())).items()
-                        if each.not_ready == UPGRADING and name != self._mesh.name
+                        for name, report in (await self.ask(UpgradeQuery())).items()
+                        if report.not_ready == UPGRADING and name != self._mesh.name
                     )
                     if not self._refusals and not self._is_locked_down():
                         with suppress(UpgradeError):  # The log and the next report have the reason.
                             await self._upgrade()
-                if attempt.has_failed:
+                if containment.has_failed:
                     self._refusals = (INTERNAL_ERROR,)
                 self._ordered = trio.Event()
 
@@ -95,20 +106,23 @@ class RequestedUpgrades:
         return (await self._inquiry.ask(query, timeout_s=timeout_s)).answers
 
     async def _answer(self, query: UpgradeQuery) -> UpgradeReport:
+        """Return this node's report; if the query names this process, also start its upgrade."""
         upgrader = self._upgrader
+        # The query names the PID too, so that a repetition does not upgrade the new process again.
         if (query.member, query.pid) == (self._mesh.name, os.getpid()):
             self._ordered.set()
         state = self._state()
-        found = obstacles.UpgradeCheck(faults=self._refusals or upgrader.faults)
+        check = obstacles.UpgradeCheck(faults=self._refusals or upgrader.faults)
         if query.checks:
             async with self._one_check:
                 if query.release:
-                    found = await obstacles.check_release(self._path, query.release)
+                    check = await obstacles.check_release(self._path, query.release)
                 else:
-                    found = await obstacles.check_installed(self._path, self._reloader.settings)
-        faults = shortened(found.faults)
+                    check = await obstacles.check_installed(self._path, self._reloader.settings)
+
+        faults = shortened(check.faults)
         warnings = () if faults else shortened(self._losses(query.release), "… and more")
-        return UpgradeReport(*state, found.installed, found.has_changes, faults, warnings)
+        return UpgradeReport(*state, check.installed, check.has_changes, faults, warnings)
 
     def _state(self) -> tuple[int, str, bool]:
         """Return the PID, why the node is not ready, and whether its container ends with it."""
@@ -117,4 +131,5 @@ class RequestedUpgrades:
         return os.getpid(), UPGRADING if is_busy else self._why_not_ready(), upgrader.is_container
 
     def _is_locked_down(self) -> bool:
+        """Return whether the cluster is in lockdown, the state after its secrets were stolen."""
         return self._mesh.keys is not None and self._mesh.keys.is_locked_down

@@ -1,10 +1,13 @@
 """Passes the clients of all data planes of a node to the next process in an upgrade.
 
+The methods are called in this order:
+
     the old process    `pause`, `detach_table`, `send_connections`, and then `linger`
     if that fails      `attach_table` and `resume`
     the new process    `receive_connections`
 
-An *earlier process* is an old one that lingers to serve connections which could not move.
+An old process lingers to serve the connections that could not move. From then on it is one of the
+node's "earlier processes"; see `earlier_processes`.
 """
 
 import gc
@@ -51,26 +54,27 @@ class ServingHandover:
         self.is_paused = False
         self.nursery: trio.Nursery | None = None
         self._as_earlier: EarlierProcess | None = None
-        """This process as the next one sees it, from `pause` until `resume`."""
+        """This process in the role of an earlier process, from `pause` until `resume`."""
         self._next_table: tuple[StickTable, Callable[[], float]] | None = None
         """The stick table and its clock, from `attach_table` until `resume`."""
 
     async def pause(self, sockets: Sequence[socket]) -> None:
-        """Accept no clients; the stick table and its store are not used once this returns.
+        """Stop accepting clients; the stick table and its store are not used once this returns.
 
         Args:
-            sockets: lead to the next process, one for each of `Serving.processes`; none for a
-                release that has no `control_channel`.
+            sockets: the control channels to the next process: the first for this process, then one
+                for each worker. Empty if the next release has no `control_channel`.
         """
         assert self.nursery is not None
-        of_ended_workers = self._workers.ended_counters()
+        ended_worker_counters = self._workers.ended_counters()
         self.is_paused = True
 
         def counters() -> WorkerCounters:
+            """Return the counters that this process passes on; running workers report their own."""
             return total(
                 [
                     WorkerCounters(self._plane.stats.counters),
-                    of_ended_workers,
+                    ended_worker_counters,
                     self._earlier.counted(),
                 ]
             )
@@ -109,9 +113,9 @@ class ServingHandover:
         """Hand over all connections after `pause`, and return the errors.
 
         Args:
-            sockets: lead to the processes that receive them; at least as many as this node has
-                processes that accept clients.
-            timeout_s: how long exchanges may take to end.
+            sockets: lead to the processes that receive the connections; at least as many as this
+                node has processes that accept clients.
+            timeout_s: how long requests in progress may take to end.
             lingers: whether `linger` follows, for the connections that cannot move.
         """
         if self._workers.size:
@@ -137,14 +141,17 @@ class ServingHandover:
             await self._workers.release()
             await self._as_earlier.linger()
             return None
+
         self._on_linger()
         self._workers.forget_table()
         self._rooms.follow(None)
-        gc.unfreeze()  # Not in workers, where a collection would copy the pages that they share.
+        # Let the garbage collector free the parts that are no longer needed. Workers do not do
+        # this, because there a collection would copy the memory pages that they share.
+        gc.unfreeze()
         return self._as_earlier
 
     async def receive_connections(self, number: int, sock: socket) -> None:
-        """Take over the connections from `sock`; processes take turns by `number`."""
+        """Take over the connections that arrive on `sock`; its `number` selects the worker."""
         if self._workers.size:
             self._workers.receive_connections(number, sock)
         else:

@@ -1,11 +1,12 @@
-"""An upgrade: a new process continues as this node, with its sockets and its connections.
+"""A hot upgrade: a new process continues as this node, with its sockets and its connections.
 
-The old and the new process send these messages:
+The old and the new process send these messages, in this order. A row without the name of a message
+says what the process does in between.
 
     new   hello     it runs, has a valid configuration, and is the same node
                     (or `faults` if not)
-    old             accepts no clients, tells its cluster all that it knows, closes its store
-    old   sockets   those that it listens on, and the state of the node, see `handoff`
+    old             stops accepting clients, sends the cluster all that it knows, closes its store
+    old   sockets   its listening sockets, and the state of the node, see `handoff`
     old   earlier   a `control_channel` to each of its processes; only if `hello`
                     names the version of these channels
     old   watched   which process the node's supervisor watches, see `supervision.signals`
@@ -13,9 +14,8 @@ The old and the new process send these messages:
     old   flows …   its UDP flows, see `proxy.upgrade.flow_handover`; only if `hello` asks for them
     new             opens the store, joins, and accepts clients once its table is in sync
     new   ready     the number of its processes that serve clients
-    old   line …    sockets that connect each process that serves here with one there, and each of
-                    those with at least one here; connections move over them, see
-                    `proxy.upgrade.handover`
+    old   line …    the sockets over which connections move, see `proxy.upgrade.handover`; each
+                    old and each new process that serves clients gets at least one
     old   earlier   control channels to the processes that former upgrades have left
     old   done      once nothing is left that could move
     new   goodbye   it owns everything now
@@ -66,14 +66,17 @@ if TYPE_CHECKING:
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
 ENVIRONMENT: Final = "MESHLB_HANDOVER_FD"
-"""The variable with the file descriptor of the new process's end of the socket pair."""
+"""The environment variable with the descriptor of the new process's socket to the old one."""
 
 CONVERSATION: Final = 3
 """The version of the protocol; raise it if an old process would not understand a new one."""
 
 START_S_MAX: Final = 180.0
-"""The time limit from the start of the new process to its `hello`; meanwhile the old one serves as
-usual. After this or `READY_S_MAX` the upgrade fails, and the old process continues."""
+"""The time limit from the start of the new process to its `hello`.
+
+Meanwhile the old process serves as usual. After this limit or `READY_S_MAX` the upgrade fails, and
+the old process continues.
+"""
 
 READY_S_MAX: Final = 60.0
 """The time limit from `sockets` to `ready`, in which the new process joins and catches up."""
@@ -82,15 +85,19 @@ GOODBYE_S_MAX: Final = 20.0
 """The time limit from `done` to `goodbye`."""
 
 HANDOVER_SOCKETS_MAX: Final = 128
-"""The number of handover sockets to one process. If more processes take over connections, some of
-them get only new clients."""
+"""The most sockets that are opened in order to reach each of the new processes.
+
+If more new processes serve clients, some of them get only new clients.
+"""
 
 REDIS_S_MAX: Final = 3.0
-"""How long the commands of Redis clients that are in progress may take before the pause."""
+"""How long Redis commands that are in progress may take before the node pauses."""
 
 ANSWER_S: Final = 0.1
-"""The time between an accepted order to upgrade and its first effect, so that the response reaches
-the client of the admin API."""
+"""The delay between accepting a command to upgrade and acting on it.
+
+It lets the response reach the client of the admin API.
+"""
 
 INTERNAL_ERROR: Final = "internal error; see the node's log"
 
@@ -113,7 +120,7 @@ class Upgrader:
     Attributes:
         successor: the new process that is waiting to take over.
         failed_at: when an upgrade last failed, in seconds of the wall clock; None if none has.
-        faults: the reason for that, and its details.
+        faults: the reason for that failure, followed by its details.
         is_container: whether an upgrade would end the container of this process.
     """
 
@@ -140,7 +147,7 @@ class Upgrader:
         """Start the new program, and wait until it reports that it can take over.
 
         Raises:
-            UpgradeError: it cannot; nothing has changed.
+            UpgradeError: the new program cannot take over; nothing has changed.
         """
         if self.is_under_way:
             raise UpgradeError("an upgrade is already under way")
@@ -173,37 +180,45 @@ class Upgrader:
         log.error("upgrade failed; this process keeps serving", reason=reason, faults=list(faults))
 
 
-async def _start(argv: Sequence[str], who: Mapping[str, Any]) -> "Successor":
-    channel, there = FdChannel.pair()
+async def _start(argv: Sequence[str], own_identity: Mapping[str, Any]) -> "Successor":
+    """Start the new program, and check its `hello`; on any failure, kill it and raise."""
+    channel, their_end = FdChannel.pair()
     try:
-        with there:
+        with their_end:
             program = await NewProgram.start(
                 argv,
-                {**os.environ, ENVIRONMENT: str(there.fileno())},
-                passed=there.fileno(),
+                {**os.environ, ENVIRONMENT: str(their_end.fileno())},
+                passed=their_end.fileno(),
                 by_launcher=has_supervisor(),
             )
     except OSError as error:
         channel.close()
         raise UpgradeError(f"the new program cannot be started: {error}") from error
+
     successor = Successor(program, channel)
     try:
         with trio.fail_after(START_S_MAX):
             hello = await channel.receive()
         if hello.what == "hello":
+            # The keys of the payload say what the new release can do; see `NodeHandoff.claim`.
             successor.admin = hello.payload.get("admin")
-            successor.redis_abilities = {each for each in ABILITIES if hello.payload.get(each)}
+            successor.redis_abilities = {
+                ability for ability in ABILITIES if hello.payload.get(ability)
+            }
             successor.knows_earlier = control_channel.VERSION in hello.payload.get("earlier", ())
             successor.takes_flows = successor.knows_earlier and "flows" in hello.payload
             successor.keeps_watchdog = "watchdog" in hello.payload
+
         if hello.what == "faults":
             raise UpgradeError("the new program rejects the configuration", hello.payload)
         if hello.what != "hello" or hello.payload["conversation"] != CONVERSATION:
             raise UpgradeError("the new program does not know how to take over from this one")
-        if hello.payload["identity"] != who:
+        if hello.payload["identity"] != own_identity:
             raise UpgradeError(
                 "the new configuration belongs to a different node; that needs a restart"
             )
+
+        # "named" says that the new program leaves it to this process to name it to systemd.
         if not hello.payload.get("named"):
             # A release up to 0.2.0.dev0 expects to be a child of this process.
             await program.adopt()
@@ -232,9 +247,10 @@ class Successor:
         program: its process.
         admin: the address of the admin API in its configuration; None if it does not send one.
         redis_abilities: what it can take over of Redis clients; see `redis_service.ABILITIES`.
-        knows_earlier: whether it can look after processes that keep their connections.
+        knows_earlier: whether it can look after old processes that linger for their connections.
         takes_flows: whether it can continue UDP flows; releases up to 0.3.2 cannot.
-        keeps_watchdog: whether it feeds the watchdog under load; releases up to 0.6.0 may not.
+        keeps_watchdog: whether it feeds systemd's watchdog under load; releases up to 0.6.0 may
+            not.
     """
 
     def __init__(self, program: NewProgram, channel: FdChannel) -> None:
@@ -244,6 +260,7 @@ class Successor:
         self.redis_abilities: set[str] = set()
         self.knows_earlier = self.takes_flows = self.keeps_watchdog = False
         self._its_control_sockets: list[socket.socket] = []
+        """The new process's ends of the pairs from `open_control_sockets`, to be sent to it."""
 
     @property
     def pid(self) -> int:
@@ -251,7 +268,7 @@ class Successor:
         return self.program.pid
 
     def open_control_sockets(self, count: int) -> list[socket.socket]:
-        """Return `count` sockets to the new process; none if `knows_earlier` is false."""
+        """Open `count` control channels, and return our ends; none unless `knows_earlier`."""
         pairs = [socket.socketpair() for _ in range(count if self.knows_earlier else 0)]
         self._its_control_sockets = [theirs for _, theirs in pairs]
         return [ours for ours, _ in pairs]
@@ -261,39 +278,39 @@ class Successor:
         serving: Serving,
         listening: ListeningSockets,
         directory: StoreDirectory,
-        others: Sequence[FdMessage],
+        other_messages: Sequence[FdMessage],
         *,
         state: NodeState,
         timeout_s: float,
     ) -> None:
-        """Hand over everything; serving must be paused, and the store closed.
+        """Hand everything over to the new process; serving must be paused, and the store closed.
 
         Args:
-            serving: the part of this process that serves clients; some may be left in it.
-            listening: the other sockets of the node.
+            serving: the part of this process that serves clients; some clients may remain in it.
+            listening: the node's sockets other than those of listeners.
             directory: the directory of the store.
-            others: further messages, about the process that the supervisor watches and about Redis
-                clients.
+            other_messages: the messages about the process that the supervisor watches, and about
+                Redis clients.
             state: what the new process needs to know before it serves.
-            timeout_s: how long to wait for exchanges to end.
+            timeout_s: how long to wait for requests in progress to end.
 
         Raises:
-            UpgradeError: it has not taken over, or has ended since; connections that have not moved
-                are still here.
+            UpgradeError: the new process has not taken over, or has ended since; connections that
+                have not moved are still here.
         """
         try:
-            sockets = _sockets(serving, listening, directory, state)
-            ready = await self._make_ready(serving, sockets, others)
+            sockets_message = _sockets(serving, listening, directory, state)
+            ready = await self._make_ready(serving, sockets_message, other_messages)
             log.info("upgrade: the new process is serving", pid=self.pid)
+
             deadline = trio.current_time() + timeout_s
-            handover_sockets = await self._connect(
-                serving.accepting_processes, ready.payload["hands"]
+            new_process_count = ready.payload["hands"]
+            handover_sockets = await self._connect(serving.accepting_processes, new_process_count)
+            may_linger = self.knows_earlier
+            errors = await serving.handover.send_connections(
+                handover_sockets, timeout_s=timeout_s, lingers=may_linger
             )
-            lingers = self.knows_earlier
-            hindered = await serving.handover.send_connections(
-                handover_sockets, timeout_s=timeout_s, lingers=lingers
-            )
-            if lingers:
+            if may_linger:
                 await self._send_control_sockets(await serving.earlier.next_control_sockets())
             await self._channel.send(FdMessage("done"))
             with trio.fail_after(GOODBYE_S_MAX):
@@ -308,32 +325,36 @@ class Successor:
             report_bug("upgrades")
             await self.give_up()
             raise UpgradeError(INTERNAL_ERROR) from error
+
         self._channel.close()
         directory.hand_over()
-        if hindered:
-            log.error("upgrade: some connections could not be moved", reasons=hindered)
-        if not lingers and (hindered or serving.earlier.all):
+        if errors:
+            log.error("upgrade: some connections could not be moved", reasons=errors)
+        # If the new release cannot look after lingering processes, drain what is left in them.
+        if not may_linger and (errors or serving.earlier.all):
             await serving.drain(timeout_s=max(0.0, deadline - trio.current_time()))
 
     async def _make_ready(
-        self, serving: Serving, sockets: FdMessage, others: Sequence[FdMessage]
+        self, serving: Serving, sockets_message: FdMessage, other_messages: Sequence[FdMessage]
     ) -> FdMessage:
         """Send all that the new process needs before it serves, and return its `ready`."""
         flows = release_flows(serving.plane) if self.takes_flows else []
-        sockets.payload["names"] = self.program.has_launcher
-        sockets.payload["earlier"] = self.knows_earlier
-        sockets.payload["flows"] = len(flows)
-        sockets.payload["room_names"] = True
+        # These keys tell the new process what to expect; see `NodeHandoff.claim`. "names" says that
+        # this process will name the new one to systemd as the main process.
+        sockets_message.payload["names"] = self.program.has_launcher
+        sockets_message.payload["earlier"] = self.knows_earlier
+        sockets_message.payload["flows"] = len(flows)
+        sockets_message.payload["room_names"] = True  # This release can merge the names of rooms.
         try:
             with trio.fail_after(READY_S_MAX):
-                await self._channel.send(sockets)
+                await self._channel.send(sockets_message)
                 if self.knows_earlier:
                     await self._send_control_sockets(self._its_control_sockets)
-                for message in (*others, *flows):
+                for message in (*other_messages, *flows):
                     await self._channel.send(message)
                 ready = await self._hear("ready")
         except BaseException:
-            adopt_flows(serving.plane, flows)
+            adopt_flows(serving.plane, flows)  # This process continues the UDP flows itself.
             raise
         for message in flows:
             message.close()
@@ -348,6 +369,7 @@ class Successor:
             message.close()
 
     async def _hear(self, what: str) -> FdMessage:
+        """Receive the message named `what`; raise `HandOverError` if any other arrives."""
         message = await self._channel.receive()
         if message.what == "faults":
             raise HandOverError("; ".join(map(str, message.payload)))
@@ -356,11 +378,14 @@ class Successor:
             raise HandOverError(f"expected the message {what}, got {message.what}")
         return message
 
-    async def _connect(self, here: int, there: int) -> list[socket.socket]:
-        """Create the sockets for moving connections; `here` and `there` count the processes."""
+    async def _connect(self, old_process_count: int, new_process_count: int) -> list[socket.socket]:
+        """Create socket pairs for moving connections; send one end of each, and return ours."""
         sockets: list[socket.socket] = []
         try:
-            for number in range(max(here, min(there, HANDOVER_SOCKETS_MAX))):
+            # Each old process needs a socket. Each new one gets one too, up to the limit.
+            for number in range(
+                max(old_process_count, min(new_process_count, HANDOVER_SOCKETS_MAX))
+            ):
                 ours, theirs = socket.socketpair()
                 sockets.append(ours)
                 with theirs:
@@ -372,7 +397,7 @@ class Successor:
         return sockets
 
     async def give_up(self) -> int:
-        """Kill the process unless it has ended, and return its exit status."""
+        """Kill the new process unless it has ended, and return its exit status."""
         self._channel.close()
         while self._its_control_sockets:
             self._its_control_sockets.pop().close()
@@ -384,8 +409,9 @@ class Successor:
 def _sockets(
     serving: Serving, listening: ListeningSockets, directory: StoreDirectory, state: NodeState
 ) -> FdMessage:
-    """Return all sockets that this process listens on, and the state that the next one needs."""
+    """Return the message `sockets`: all listening sockets, and the state of the node."""
     redis = [] if listening.redis is None else [listening.redis]
+    # The new process tells the sockets apart by their order, and by the counts in the payload.
     sockets = [
         *serving.plane.sockets.values(),
         *listening.cluster,
@@ -408,10 +434,10 @@ class NodeHandoff:
     """The handover, from the point of view of the new process.
 
     Attributes:
-        control_sockets: after `claim`, the sockets to the previous process and its workers;
-            releases up to 0.2.0.dev0 send them later.
-        redis_clients: after `claim`, the clients that move; those of releases up to 0.2.0.dev0 are
-            read later.
+        control_sockets: after `claim`, the control channels to the previous process and its
+            workers; releases up to 0.2.0.dev0 send them later.
+        redis_clients: after `claim`, the Redis clients that move here; those of releases up to
+            0.2.0.dev0 are read later.
     """
 
     def __init__(self, channel: FdChannel) -> None:
@@ -420,10 +446,11 @@ class NodeHandoff:
         self.redis_clients: Sequence[ParkedClient] = ()
         self._flows: list[FdMessage] = []
         self._watched: FdMessage | None = None
+        """The message that says which process the supervisor watches; None until it has arrived."""
         self._will_be_named = False
         """Whether the previous process will name this one to systemd as the main process."""
         self._could_merge_names = True
-        """False after a release up to 0.6.1; see `core.affinity.room_names`."""
+        """Whether the previous release could merge the names of rooms; those up to 0.6.1 cannot."""
 
     @classmethod
     def expected(cls) -> "NodeHandoff | None":
@@ -441,7 +468,7 @@ class NodeHandoff:
         self._channel.close()
 
     async def claim(self, settings: Settings) -> FdMessage:
-        """Report that this process can take over, and wait for the sockets; the caller owns them.
+        """Send `hello`, and return the message `sockets`; the caller owns the sockets in it.
 
         Raises:
             HandOverError: the old process has cancelled the upgrade.
@@ -451,27 +478,29 @@ class NodeHandoff:
             "version": __version__,
             "identity": identity(settings),
             "admin": str(settings.admin.bind),
+            # The other keys say what this release can do; `_start` reads them.
             **dict.fromkeys(ABILITIES, True),
-            "named": True,
+            "named": True,  # The old process may name this one to systemd as the main process.
             "flows": True,
             "watchdog": True,
             "earlier": [control_channel.VERSION],
         }
         await self._channel.send(FdMessage("hello", hello))
-        sockets = await self._channel.expect("sockets")
-        self._will_be_named = sockets.payload.get("names", False)
-        self._could_merge_names = sockets.payload.get("room_names", False)
-        if sockets.payload.get("earlier"):
+
+        sockets_message = await self._channel.expect("sockets")
+        self._will_be_named = sockets_message.payload.get("names", False)
+        self._could_merge_names = sockets_message.payload.get("room_names", False)
+        if sockets_message.payload.get("earlier"):
             self.control_sockets = (await self._channel.expect("earlier")).sockets
             self._watched = await self._channel.expect("watched")
-            # Subscribers have to be here before any client can publish.
+            # Redis subscribers have to be here before any client can publish.
             self.redis_clients = _clients_in(await self._channel.expect("redis"))
-            for _ in range(sockets.payload.get("flows", 0)):
+            for _ in range(sockets_message.payload.get("flows", 0)):
                 self._flows.append(await self._channel.expect("flows"))
-        return sockets
+        return sockets_message
 
     def equip(self, serving: Serving) -> None:
-        """Give `serving`, which accepts no clients yet, the earlier processes and the UDP flows."""
+        """Give `serving`, which accepts no clients yet, the old processes and their UDP flows."""
         for sock in self.control_sockets:
             serving.earlier.adopt(sock)
         flows = self._flows
@@ -488,25 +517,26 @@ class NodeHandoff:
         supervision: Supervision,
     ) -> None:
         """Report that this process serves, and take over connections until the old one is done."""
-        is_known = trio.Event()
+        main_pid_settled = trio.Event()  # Set once `become_main` has ended.
 
         async def become_main() -> None:
             if not self._will_be_named:
                 await supervision.become_main(os.getppid())
-            is_known.set()
+            main_pid_settled.set()
 
-        def inherit(watched: FdMessage) -> None:
+        def inherit_supervision(watched: FdMessage) -> None:
             supervision.inherit(watched)
             serving.earlier.watched_pid = supervision.watched_pid
 
         if self._watched is not None:
-            inherit(self._watched)
+            inherit_supervision(self._watched)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(become_main)
             try:
+                # "hands" is the number of processes that can take over connections.
                 await self._channel.send(FdMessage("ready", {"hands": serving.accepting_processes}))
                 while (message := await self._channel.receive()).what != "done":
-                    if message.what == "line":
+                    if message.what == "line":  # A socket for connections, with its number.
                         nursery.start_soon(
                             run_once,
                             "upgrades",
@@ -515,13 +545,13 @@ class NodeHandoff:
                             message.sockets[0],
                         )
                     elif message.what == "watched":
-                        inherit(message)
+                        inherit_supervision(message)
                     elif message.what == "redis":
                         redis.adopt(_clients_in(message))
                     elif message.what == "earlier":
                         for sock in message.sockets:
                             serving.earlier.adopt(sock)
-                await is_known.wait()
+                await main_pid_settled.wait()
                 await self._channel.send(FdMessage("goodbye"))
             except HandOverError as error:
                 log.warning(
@@ -540,21 +570,25 @@ def redis_message(clients: "Sequence[ParkedClient]") -> FdMessage:
 
 
 def _clients_in(message: FdMessage) -> "Sequence[ParkedClient]":
+    """Unpack the Redis clients from a `redis_message`."""
     if not message.sockets:
         return ()
     # This imports some forty modules, and most nodes need none of them.
     from meshlb.redis.upgrade.client_handover import ParkedClient
 
-    return [ParkedClient(*each) for each in zip(message.sockets, message.payload, strict=True)]
+    return [
+        ParkedClient(*sock_and_state)
+        for sock_and_state in zip(message.sockets, message.payload, strict=True)
+    ]
 
 
 def directory_in(inherited: FdMessage | None) -> Path | None:
     """Return the temporary directory of the previous process, if it had one."""
-    place = None if inherited is None else inherited.payload["directory"]
-    return None if place is None else Path(place)
+    path = None if inherited is None else inherited.payload["directory"]
+    return None if path is None else Path(path)
 
 
 def report_failed_start(faults: Sequence[str]) -> None:
     """Report why the start fails, if an upgrade has started this process; call it before `run`."""
-    if (inheritance := NodeHandoff.expected()) is not None:
-        trio.run(inheritance.refuse, faults)
+    if (handoff := NodeHandoff.expected()) is not None:
+        trio.run(handoff.refuse, faults)
