@@ -59,8 +59,7 @@ class NodeState(NamedTuple):
     rule_faults: Sequence[Sequence[str]] = ()
     """The sticky rules that do not work; see `RuleChecks.pack`."""
     fitness: Mapping[str, Any] | None = None
-    """The duties that this sick node has given up, and its usual round trips; see `Fitness.pack`.
-    """
+    """The duties given up because of sickness, and the usual round trips; see `Fitness.pack`."""
     revoked: Sequence[Sequence[Any]] = ()
     """The kind and digest of each revoked credential; a tool may delete their record on disk."""
     used_addresses: Sequence[str] = ()
