@@ -1,4 +1,4 @@
-"""Builds the monitoring of a membership, and gives each of its parts what it reads."""
+"""Builds the monitoring of a `Node`, and connects each of its parts to the sources it reads."""
 
 import time
 from functools import partial
@@ -30,15 +30,24 @@ from meshlb.node.config.parts import ConfigParts
 def build_monitor(
     node: Node, member: MemberParts, file: HistoryFile, notices: list[object]
 ) -> Monitor:
-    """Return the monitoring of `node`; its webhook continues with the `notices` from `file`."""
+    """Return the monitoring of `node`.
+
+    Args:
+        member: the parts that every member of the cluster has, even a witness.
+        file: the file in which the webhook saves its state.
+        notices: what was loaded from that file; the webhook continues with it.
+    """
     mesh = node.mesh
     serving = node.serving
     cluster_findings, state = node.cluster_findings, node.parts.monitoring
-    own, has_cluster = _status_sources(node), node.settings.cluster is not None
+    own = _status_sources(node)  # The sources of this node's own status.
+    has_cluster = node.settings.cluster is not None
+
     traffic = Traffic(
         serving.counters,
         ClusterResponseStatistics(mesh, serving.counters),
-        lambda: [*serving.pids, *(each.pid for each in serving.earlier.all if each.pid)],
+        # The PIDs of this node, including those of old processes that remain after an upgrade.
+        lambda: [*serving.pids, *(process.pid for process in serving.earlier.all if process.pid)],
     )
     webhook = Webhook(mesh, node.reloader, cluster_findings, file, notices)
     outages = OutageWatch(
@@ -55,6 +64,7 @@ def build_monitor(
     left_behind = LeftBehind(mesh.overrides, lambda: serving.plane.pools)
     rule_checks = RuleChecks(state.rule_faults)
     sources = LiveSources(member, serving, outlook, left_behind, rule_checks, sessions, webhook)
+
     monitor = Monitor(
         own=own,
         state=state,
@@ -84,12 +94,13 @@ def build_monitor(
         ),
         metrics=partial(current_metrics, own, cluster_findings, node.rebalancer, node.lost_clients),
     )
-    # This comes last, as a failed build is repeated.
+    # Subscribe last: a build that fails is repeated, and must not leave a subscriber behind.
     cluster_findings.subscribe(FindingEvents().observe)
     return monitor
 
 
 def _status_sources(node: Node) -> StatusSources:
+    """Return the parts of `node` from which its own status is read."""
     mesh = node.mesh
     store = node.store
     serving = node.serving
@@ -119,9 +130,11 @@ def _status_sources(node: Node) -> StatusSources:
 
 
 def _may_counts_jump(node: Node) -> bool:
-    if node.parts.inheritance is not None:
+    """Return whether an upgrade may still add an old process's counters to those of this one."""
+    if node.parts.inheritance is not None:  # The handover from the previous process is pending.
         return True
-    earlier = node.serving.earlier
-    return earlier.has_had_any and (
-        node.is_taking_over or any(time.monotonic() - each.since < STEP_S for each in earlier.all)
+    old_processes = node.serving.earlier
+    return old_processes.has_had_any and (
+        node.is_taking_over
+        or any(time.monotonic() - process.since < STEP_S for process in old_processes.all)
     )

@@ -1,9 +1,10 @@
-"""One process of a node: runs memberships one after another, until the node stops or is upgraded.
+"""Runs the main process of a node, until the node stops or a hot upgrade replaces the process.
 
-A *membership* begins when the process joins the cluster. Signals, the reactor, the listening
-sockets and the data plane outlive it. A membership ends because the node stops, or for an upgrade.
-If the upgrade fails, the next membership starts with the same connections. If it succeeds, the
-process stays for as long as it has connections that could not move.
+The process builds a `Node` each time that it joins the cluster. Signals, the reactor, the listening
+sockets and the data plane outlive that object. A `Node` ends because the node stops, or for an
+upgrade. If the upgrade fails, the process builds a new `Node`, which continues with the same
+connections. If it succeeds, the process stays for as long as it has connections that could not
+move.
 """
 
 import contextlib
@@ -80,30 +81,34 @@ async def run(
         DescriptorError: the limit on open file descriptors may be too low.
         ListenError: an address cannot be bound.
         StoreError: the store cannot be opened.
-        HandOverError: the previous process continues instead.
+        HandOverError: the upgrade that started this process has failed; the old process continues.
     """
     use_own_threads()
     descriptors.raise_limit()
+    # The node runs from a copy of its program files, so that an installation does not affect it.
     keep_program(kept_program.begin)
     freeze_gc()
-    inheritance = NodeHandoff.expected()
-    if inheritance is not None or (settings.cluster and settings.cluster.witness):
-        keep_program(kept_program.complete)  # No client waits for this process.
+    handoff = NodeHandoff.expected()  # None unless an upgrade has started this process.
+    if handoff is not None or (settings.cluster and settings.cluster.witness):
+        # No client waits for this process, so there is no need to put off the copying.
+        keep_program(kept_program.complete)
+
     try:
-        await _run(settings, config, ready=ready, inheritance=inheritance)
+        await _run(settings, config, ready=ready, inheritance=handoff)
     except (Exception, FatalError, BaseExceptionGroup) as caught:
         error = _unwrap_fatal(caught)
     else:
         return
-    if inheritance is not None and isinstance(error, Exception):
-        await inheritance.refuse([str(first_of(error))])
+    if handoff is not None and isinstance(error, Exception):
+        # Tell the previous process why this one cannot take over, so that it continues.
+        await handoff.refuse([str(first_of(error))])
     raise error
 
 
 def _unwrap_fatal(error: BaseException) -> BaseException:
     """Return `error` with each `FatalError` replaced by its cause, which the operator needs."""
     if isinstance(error, BaseExceptionGroup):
-        causes = [_unwrap_fatal(each) for each in error.exceptions]
+        causes = [_unwrap_fatal(exception) for exception in error.exceptions]
         return error.derive(causes).with_traceback(error.__traceback__)
     if isinstance(error, FatalError) and error.__cause__ is not None:
         return _unwrap_fatal(error.__cause__)
@@ -117,19 +122,23 @@ async def _run(
     ready: "Callable[[AdminParts], None] | None",
     inheritance: NodeHandoff | None,
 ) -> None:
+    """Open what lasts as long as the process, run the node, and then wind down."""
     async with contextlib.AsyncExitStack() as stack:
-        standby, inherited = Standby(), None
+        spawner = Standby()
+        inherited = None  # In an upgrade, the message with the old process's sockets and state.
         next_process: SuccessorProcess | None = None  # None if the node was told to stop at once.
-        stack.push_async_callback(standby.reap)
+        stack.push_async_callback(spawner.reap)
         kubernetes = NodeKubernetes(settings)
         if inheritance is not None:
             await run_once("Kubernetes", kubernetes.prepare)
-            await _prepare_takeover(settings, standby)
+            await _prepare_takeover(settings, spawner)
+            # Report that this process is ready, and wait until the old one has paused.
             inherited = await inheritance.claim(settings)
             settings = _latest(settings, config, NodeState.of(inherited))
             recent.inherit(NodeState.of(inherited).events)
         elif not await _wait_to_start(settings):
             return
+
         directory = StoreDirectory(settings.node.data_dir, inherited=directory_in(inherited))
         stack.callback(directory.close)
         listening = ListeningSockets(settings, inherited)
@@ -152,21 +161,24 @@ async def _run(
                     supervision=supervision,
                     nursery=nursery,
                     upgrader=Upgrader(),
-                    standby=standby,
+                    standby=spawner,
                     config=config,
                     kubernetes=kubernetes,
                     state=NodeState.of(inherited),
                     redis_clients=() if inheritance is None else inheritance.redis_clients,
                 )
-                async with trio.open_nursery() as as_node:
+                # These tasks end as soon as this process no longer is the node.
+                async with trio.open_nursery() as node_tasks:
                     is_handing_over = partial(_is_handing_over, parts)
-                    as_node.start_soon(keep_running, "watchdog", feed_watchdog, is_handing_over)
-                    as_node.start_soon(keep_running, "Kubernetes", kubernetes.run)
-                    next_process, lingers = await _live(kept_if_needed(settings), parts)
-                    as_node.cancel_scope.cancel()
-                await _wind_down(parts, next_process, lingers=lingers)
+                    node_tasks.start_soon(keep_running, "watchdog", feed_watchdog, is_handing_over)
+                    node_tasks.start_soon(keep_running, "Kubernetes", kubernetes.run)
+                    next_process, may_linger = await _live(kept_if_needed(settings), parts)
+                    node_tasks.cancel_scope.cancel()
+                await _wind_down(parts, next_process, lingers=may_linger)
                 nursery.cancel_scope.cancel()
             if next_process is not None:
+                # The service manager still watches this PID. So close everything, and replace this
+                # process with a small program that lasts as long as the node does.
                 await stack.aclose()
                 next_process.stand_in()
 
@@ -178,8 +190,9 @@ def _is_handing_over(parts: ProcessParts) -> bool:
 
 
 async def _wait_to_start(settings: Settings) -> bool:
-    """Wait for usable stores; return False if told to stop."""
+    """Replace damaged stores if the cluster can restore them; return False if told to stop."""
     node = settings.node
+    # If the node has to wait for its peers, it uses the time to copy its program files.
     on_wait = partial(keep_program, kept_program.complete)
     if settings.cluster is None or node.data_dir is None or node.on_unusable_store is not None:
         return True
@@ -189,18 +202,18 @@ async def _wait_to_start(settings: Settings) -> bool:
     return await replace_damaged_stores(node.name, cluster, node.data_dir, on_wait)
 
 
-async def _prepare_takeover(settings: Settings, standby: Standby) -> None:
+async def _prepare_takeover(settings: Settings, spawner: Standby) -> None:
     """Do the slow parts of a start while the previous process still serves."""
     from meshlb.workers.upgrade.warm_up import warm_up
 
     if workers_wanted(settings):
-        await standby.load()
+        await spawner.load()
     _import_ahead(settings)
     await run_once("warm-up", warm_up)
 
 
 def _import_ahead(settings: Settings) -> None:
-    """Import the parts that a membership loads on demand, before clients have to wait for that."""
+    """Import the modules that a `Node` loads on demand, before clients have to wait for that."""
     cluster = settings.cluster
     if cluster is not None:
         import meshlb.node.values
@@ -208,10 +221,10 @@ def _import_ahead(settings: Settings) -> None:
         import meshlb.redis.clients.server
     if cluster is not None and not cluster.witness:
         import meshlb.node.config.pushing
-        import meshlb.node.config.rotations  # noqa: F401 - to be found loaded
+        import meshlb.node.config.rotations  # noqa: F401 - imported only to have it loaded
     if cluster is None or not cluster.witness:
         load(MONITORING + ADMIN_API)
-        for _ in constructors():
+        for _ in constructors():  # This generates the `__init__` methods of dataclasses.
             pass
 
 
@@ -227,7 +240,7 @@ def _latest(settings: Settings, config: ConfigFile, state: NodeState) -> Setting
         return settings
     try:
         latest = config.load()
-        faults = [str(each) for each in differences(settings, latest) if each.needs_restart]
+        faults = [str(change) for change in differences(settings, latest) if change.needs_restart]
     except ConfigError as error:
         faults = list(error.faults)
     if faults:
@@ -240,10 +253,11 @@ def _latest(settings: Settings, config: ConfigFile, state: NodeState) -> Setting
 
 
 async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProcess | None, bool]:
-    """Run memberships until the node has stopped, or continues in another process.
+    """Run one `Node` after another, until the node has stopped or continues in another process.
 
-    Returns the new process, if this one has to stand in for it towards the supervisor, and whether
-    this one may keep the connections that could not move.
+    Returns:
+        The new process if this one has to stand in for it towards the service manager, else None;
+        and whether this process may keep the connections that could not move.
     """
     if settings.node.on_unusable_store is None:
         parts.nursery.start_soon(keep_running, "store upkeep", watch_unusable, parts.directory)
@@ -261,7 +275,8 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
                 set_damaged_files_aside(parts.directory.path, cluster.name if cluster else None)
             node = Node(settings, store, parts)
             try:
-                # Releases up to 0.4.1 hand over no fitness, and could not resume with a journal.
+                # Releases up to 0.4.1 could not resume with a store that has a journal, if this
+                # upgrade failed. They are recognised by handing over no `fitness`.
                 if parts.inheritance is None or parts.state.fitness is not None:
                     store.allow_journal()
                 successor = await node.run()
@@ -271,24 +286,30 @@ async def _live(settings: Settings, parts: ProcessParts) -> tuple[SuccessorProce
             if parts.serving is not None:
                 parts.serving.handover.detach_table()
             store.close()
+
         settings = node.reloader.settings
         parts.loaded_at = node.reloader.loaded_at
         parts.reload_failure = node.reloader.last_failure
         if successor is None:
             return None, False
-        watched, channel = parts.supervision.begin_handover()
-        if await _hand_over(successor, watched, settings, parts):
-            watched.close()
-            if not successor.keeps_watchdog:
+
+        signal_message, signal_channel = parts.supervision.begin_handover()
+        if await _hand_over(successor, signal_message, settings, parts):
+            signal_message.close()
+            if not successor.keeps_watchdog:  # Its release does not feed systemd's watchdog.
                 await turn_watchdog_off()
-            next_process = await parts.supervision.finish_handover(successor.program, channel)
+            next_process = await parts.supervision.finish_handover(
+                successor.program, signal_channel
+            )
             return next_process, successor.knows_earlier
+        # The upgrade has failed, so join the cluster again with a new `Node`.
         parts.supervision.abort_handover()
 
 
 async def _wind_down(
     parts: ProcessParts, next_process: SuccessorProcess | None, *, lingers: bool
 ) -> None:
+    """After an upgrade, finish the remaining connections, and leave signals to the new process."""
     if lingers:
         await run_once("earlier process", _linger, parts, next_process)
     if next_process is not None:
@@ -298,20 +319,25 @@ async def _wind_down(
 async def _linger(parts: ProcessParts, next_process: SuccessorProcess | None) -> None:
     """Serve the connections that could not move until they end, or leave that to the workers."""
     assert parts.serving is not None
-    parts.upgrader.successor = None  # Its exit status is for the process that is watched.
-    earlier = await parts.serving.handover.linger()
-    if earlier is None:
+    # Forget the new process: its exit status is for the process that the service manager watches.
+    parts.upgrader.successor = None
+    earlier_process = await parts.serving.handover.linger()
+    if earlier_process is None:
         return
-    stop = partial(earlier.stop, parts.serving.plane.settings.node.shutdown_timeout_s)
+    stop = partial(earlier_process.stop, parts.serving.plane.settings.node.shutdown_timeout_s)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(keep_running, "signals", parts.supervision.linger, next_process, stop)
-        await earlier.linger()
+        await earlier_process.linger()
         nursery.cancel_scope.cancel()
 
 
 async def _hand_over(
-    successor: Successor, watched: FdMessage, settings: Settings, parts: ProcessParts
+    successor: Successor, signal_message: FdMessage, settings: Settings, parts: ProcessParts
 ) -> bool:
+    """Give the node's sockets, state and clients to the new process; return False if that fails.
+
+    `signal_message` carries the socket on which that process receives forwarded signals.
+    """
     assert parts.serving is not None
     timeout_s = settings.node.shutdown_timeout_s
     try:
@@ -319,7 +345,7 @@ async def _hand_over(
             parts.serving,
             parts.listening,
             parts.directory,
-            [watched, redis_message(parts.redis_clients)],
+            [signal_message, redis_message(parts.redis_clients)],
             state=parts.state,
             timeout_s=timeout_s,
         )

@@ -1,8 +1,9 @@
 """Starts the monitoring and the admin API of a node, once its clients are served.
 
-Importing them takes longer than importing everything that clients need. Requests that arrive
-earlier wait in the socket's backlog. The node first copies its program, so one that is ready no
-longer needs the installed files.
+Importing them takes longer than importing everything that clients need. Admin requests that arrive
+earlier wait in the socket's backlog. Before that, the node completes its private copy of the
+program files (`kept_program`), so that a node whose API answers no longer needs the installed
+files.
 """
 
 import contextlib
@@ -30,12 +31,15 @@ if TYPE_CHECKING:
     from meshlb.monitoring.facts.member_parts import MemberParts
     from meshlb.monitoring.monitor import Monitor
 
+# The modules that are imported late.
 RULE_LIST: Final = ("meshlb.monitoring.rules.all_rules", "meshlb.monitoring.facts.member_parts")
 MONITORING: Final = ("meshlb.lifecycle.monitoring_wiring",)
 ADMIN_API: Final = ("meshlb.admin.serve", "meshlb.admin.api")
 
 LOADING_TURN_S: Final = 0.0005
-"""How long clients wait before the importing thread is asked to release the interpreter lock."""
+"""Python's thread switch interval during an import: how long clients wait before the importing
+thread is asked to release the interpreter lock.
+"""
 
 LOAD_AGAIN_S: Final = 1.0
 """The pause after the admin API could not be imported."""
@@ -51,10 +55,13 @@ log = structlog.get_logger()
 
 
 async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | None") -> None:
-    """Watch the node and serve its admin API until cancelled; call `ready` once all is served.
+    """Monitor the node and serve its admin API until cancelled.
 
-    A witness should stay small, so at first it imports only the rules. It loads the monitoring when
-    it has a finding, and both the monitoring and the API at the first request.
+    `ready` is called once both clients and the API are served.
+
+    A witness (a member that only votes) should stay small, so at first it imports only the
+    monitoring's rules. It loads the monitoring when a rule finds a problem, and both the monitoring
+    and the API at the first request.
     """
     is_witness = node.settings.cluster is not None and node.settings.cluster.witness
     with trio.move_on_after(WAIT_S):
@@ -67,6 +74,7 @@ async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | Non
         api = _AdminApi(node, nursery, waits_for_request=is_witness)
         await nursery.start(keep_running, "start of monitoring", api.build)
         if not api.is_built.is_set():
+            # The first attempt has failed. It is repeated; meanwhile, report that to operators.
             with Contained("findings"):
                 node.cluster_findings.report_failure()
         await nursery.start(keep_running, "admin API", api.serve)
@@ -77,7 +85,7 @@ async def serve_operators(node: Node, ready: "Callable[[AdminParts], None] | Non
 
 
 class _AdminApi:
-    """The admin API of a node, which answers only probes until `build` has succeeded."""
+    """The admin API of a node, which answers only health probes until `build` has succeeded."""
 
     def __init__(self, node: Node, nursery: trio.Nursery, *, waits_for_request: bool) -> None:
         self._node = node
@@ -87,7 +95,7 @@ class _AdminApi:
         self.is_built = trio.Event()
 
     async def build(self, *, task_status: trio.TaskStatus[None]) -> None:
-        """Start the monitoring unless it runs, and build the routes."""
+        """Start the monitoring unless it is running already, and build the API's routes."""
         node = self._node
         if self._monitor is None:
             self._monitor = await _start_monitoring(node, self._nursery)
@@ -108,6 +116,7 @@ class _AdminApi:
         from meshlb.admin.serve import serve
 
         node = self._node
+        # The server accepts the requests from now on, so a repeated `build` must not wait for one.
         self._waits_for_request = False
         await serve(
             node.settings.admin,
@@ -120,6 +129,7 @@ class _AdminApi:
         )
 
     async def _answer(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+        """Pass a request to the API; until that is built, answer only health probes."""
         if self.is_built.is_set():
             await self._app(scope, receive, send)
         else:
@@ -185,6 +195,7 @@ def _admin_parts(node: Node, monitor: "Monitor") -> "AdminParts":
 
 
 async def _load_while_serving(modules: Sequence[str]) -> None:
+    """Import modules in a thread, so that clients are served meanwhile; retry on `OSError`."""
     while True:
         try:
             await in_own_thread(partial(load, modules))
@@ -195,14 +206,17 @@ async def _load_while_serving(modules: Sequence[str]) -> None:
 
 
 def load(modules: Sequence[str]) -> None:
-    """Import modules that only operators need; in a thread, clients are served meanwhile."""
+    """Import modules. If this is called in a thread, it lets the event loop run often."""
     with _short_turns():
         for name in modules:
             import_module(name)
 
 
 def keep_program(step: Callable[[], None]) -> None:
-    """Take a step of `kept_program`; if it fails, the node runs from the installed files."""
+    """Run one step of making the private copy of the program files (see `kept_program`).
+
+    If the step fails, the node runs from the installed files.
+    """
     try:
         with _short_turns():
             step()
@@ -215,6 +229,7 @@ def keep_program(step: Callable[[], None]) -> None:
 
 @contextlib.contextmanager
 def _short_turns() -> Iterator[None]:
+    """Make Python switch between threads more often, so that the event loop waits less."""
     usual_s = sys.getswitchinterval()
     sys.setswitchinterval(LOADING_TURN_S)
     try:

@@ -1,17 +1,18 @@
-"""Wires a node's store, mesh and data plane for one *membership*: from joining to leave or upgrade.
+"""Wires a node's store, mesh and data plane together, from joining the cluster until leaving it.
 
-This is the only place where proxy and cluster meet. The phases are
+This is the only place where the proxy (`Serving`) and the cluster (`Mesh`) meet. The phases are
 
-    join, pull the table      clients are refused until the table is in sync
+    join, pull the table      clients are refused until the stick table is in sync
     serve
     drain, leave              on SIGTERM, Ctrl-C or `meshlb leave`; a second SIGTERM stops at once
-    rest                      for an upgrade; if that fails, `process` starts another membership
+    or pause                  for a hot upgrade; if that fails, `process` builds a new `Node`
 
 `Node.__init__` builds the parts. `Node.run` starts them, lets `_open_when_ready` admit clients, and
-ends in `_leave`, or in `_pause` for an upgrade. `Mesh` is the cluster side, and `Serving` the proxy
-side. *Values* are the key-value pairs on which a majority agrees: Redis data, certificates and the
-pushed configuration. In an upgrade, the old process sees the new one as its `successor`, and the
-new one sees the old one through its `inheritance`.
+ends in `_leave`, or in `_pause` for an upgrade. In an upgrade, the old process sees the new one as
+a `Successor`, and the new process sees the old one through a `NodeHandoff`.
+
+Replicated values are the key-value pairs on which a majority of the voters agrees: Redis data,
+certificates and the pushed configuration. A witness is a member that votes, but serves no clients.
 
 `Contained`, `run_once` and `keep_running` log an exception as a bug in the named part, so that the
 rest of the node keeps running; `keep_running` also restarts that part.
@@ -125,15 +126,18 @@ ADDRESSES_CUT_S_MAX = 1.0
 """How long cutting the remaining clients may take after that, before the addresses move anyway."""
 
 INHERIT_FRACTION_MAX = 0.5
-"""The part of `shutdown_timeout` for which a node that stops during an upgrade waits for the
-requests of the previous process."""
+"""The part of `shutdown_timeout` for which a node that stops during an upgrade waits until the
+previous process has handed over its connections.
+"""
 
 REDIS_FRACTION_MIN = 0.2
 """The part of `shutdown_timeout` that is reserved for Redis clients. Other clients are drained
 first: an application may need its sessions until its last request has ended."""
 
 EMPTYING_S_MAX = 60.0
-"""How long an upgrade waits for the disk to take the journal of pins, before it is refused."""
+"""How long an upgrade waits for the stick table's journal to be written to its tables on disk.
+After that, the upgrade is refused.
+"""
 
 READY_POLL_S = 0.02
 
@@ -142,12 +146,14 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class ProcessParts:
-    """The parts of this process that outlive a membership; see `process`."""
+    """The parts of this process that outlive a `Node`, which a failed upgrade replaces."""
 
     serve_operators: "Callable[[Node], Awaitable[None]]"
-    """The task that serves the admin API."""
+    """The task that runs the monitoring and serves the admin API."""
     inheritance: NodeHandoff | None
-    """The handover from the previous process; None without one, or once clients are accepted."""
+    """The handover from the previous process. None if no upgrade has started this process, and also
+    once clients are accepted.
+    """
     directory: StoreDirectory
     listening: ListeningSockets
     reactor: Reactor
@@ -155,36 +161,40 @@ class ProcessParts:
     nursery: trio.Nursery
     upgrader: Upgrader
     standby: Standby
-    """The process from which workers are started, if there are any."""
+    """The object that starts worker processes, if the node has any."""
     config: ConfigFile
     kubernetes: NodeKubernetes
     serving: Serving | None = None
-    """The part that serves clients; the first membership creates it, later ones find it paused."""
+    """The part that serves clients; the first `Node` creates it, and later ones find it paused."""
     redis_clients: "Sequence[ParkedClient]" = ()
-    """Redis clients that wait for the next membership, or for another process."""
+    """The Redis clients that wait for the next `Node`, in this process or in a new one."""
     started_at: float = field(default_factory=time.monotonic)
     """When the process started, in monotonic seconds; `uptime_s` is counted from here."""
     loaded_at: float = field(default_factory=time.time)
     """When the settings were applied, in seconds of the wall clock."""
     reload_failure: ReloadFailure | None = None
-    """The failed reload that the previous membership has reported last, if any."""
+    """The last failed reload of the previous `Node`, if any."""
     state: NodeState = field(default_factory=NodeState)
-    """What the previous membership has left, in this process or in the one before."""
+    """The state that the previous `Node` has left, in this process or in the one before."""
     monitoring: MonitoringState = field(default_factory=MonitoringState)
 
 
 class Node:
-    """The parts of one node, wired together; `startup` adds those for operators.
+    """The parts of one node, wired together; `startup` adds the monitoring and the admin API.
 
     Attributes:
-        settings: those of the start; `reloader.settings` has those in force.
-        parts: the parts that outlive this membership.
-        store: the pins on disk.
+        settings: the settings at the start; `reloader.settings` has those in force.
+        parts: the parts of the process, which outlive this object.
+        store: the stick table's entries (pins) on disk.
         serves: set once clients are accepted.
-        voting: this node's part in the agreement on values; None if there is nothing to agree on.
+        voting: the replicated values, and this node's role as a voter; None if not needed.
         values: the same object if Redis clients can store values; otherwise None.
-        pushing: pushes the common configuration file; None if this node does not take part in it.
+        pushing: applies one configuration file on all nodes; None if this node takes no part.
         rotator: replaces tokens, the Redis password and the CA; None without `pushing`.
+        programs: announces this node's release to the other members, and knows theirs.
+        zones: does the same for the nodes' zones.
+        names: the DNS server for the names that are delegated to the cluster.
+        ports: the services on ports other than the listeners: Redis and DNS.
     """
 
     def __init__(self, settings: Settings, store: LmdbPins, parts: ProcessParts) -> None:
@@ -192,14 +202,15 @@ class Node:
         self.settings = settings
         self.parts = parts
         self.store = store
-        cluster = settings.cluster
-        call_each("start", [advise], settings)
-        last_contact = store.last_contact()  # Before `start_at` shifts it, to match pin stamps.
+        call_each("start", [advise], settings)  # Log warnings about odd settings.
+
+        # Read this before `start_at` shifts it, so that it stays comparable with the pins' stamps.
+        last_contact = store.last_contact()
         store.start_at(time.time())
         self.mesh = Mesh(
             settings.node.name,
             reactor=parts.reactor,
-            cluster=ClusterOptions.of(cluster) if cluster is not None else None,
+            cluster=ClusterOptions.of(settings.cluster) if settings.cluster is not None else None,
             store=store,
             data_dir=parts.directory.path,
             last_contact=last_contact,
@@ -211,10 +222,11 @@ class Node:
         )
         store.on_expiring_tombstone = self.mesh.prolong
         store.on_provisional = self.mesh.pins.add_provisional
+
         self._is_first = parts.serving is None
         if parts.serving is None:
             parts.serving = self._new_serving()
-        else:
+        else:  # An upgrade has failed, so the paused data plane gets the new stick table.
             parts.serving.handover.attach_table(store, self.mesh.table, self.mesh.clock.now)
         self.serving = parts.serving
         self._watch_sessions()
@@ -227,23 +239,29 @@ class Node:
         self._limits = ClusterLimits(self.mesh, self.serving.limits)
         self.programs, self.zones = self._new_tags()
         self.cluster_findings = ClusterFindings(self.mesh)
+
         self.voting = values = self._open_values()
         self.values = values if settings.redis is not None and settings.redis.sessions else None
         self.certificates = self._new_certificates(values)
         self.redis = self._new_redis_service()
         self.addresses = self._new_addresses()
         self._watch_networks()
-        self._may_listen, self._leaving, self._ends = trio.Event(), trio.Event(), trio.Event()
+
+        self._may_listen, self._leaving = trio.Event(), trio.Event()
+        self._ends = trio.Event()
+        """Set once `run` is to stop serving, either to leave the cluster or for an upgrade."""
         self.reloader = self._new_reloader()
         self.certificate_watch = CertificateWatch(self.reloader)
         self.absent = AbsentAddresses(lambda: self.reloader.settings)
         self.readiness = self._new_readiness()
         self.names = self._new_names()
         self.ports = OwnPorts(self.redis, self.values, self.names, parts.state.port_outcomes or {})
-        self.pushing, self.upgrades_on_request = self._new_pushing(values), self._new_upgrades()
+        self.pushing = self._new_pushing(values)
+        self.upgrades_on_request = self._new_upgrades()
         self.rotator, self.rebalancer = self._new_rotator(values), self._new_rebalancer()
+
         self.serves, self._has_all = trio.Event(), trio.Event()
-        """`_has_all` is set once the previous process, if any, has handed everything over."""
+        """`_has_all` is set, except while the previous process is handing its connections over."""
         self._has_all.set()
         self._reloads_due = 0
         """The number of SIGHUP reloads that are unfinished, or left to the next process."""
@@ -251,7 +269,7 @@ class Node:
         """How many reloads had succeeded when the next process was started."""
 
     def _apply_overrides(self) -> AppliedOverrides:
-        """Apply the stored overrides, and from now on also to backends that are discovered."""
+        """Apply the operators' overrides now, and later also to newly discovered backends."""
         applied = AppliedOverrides(self.mesh.overrides, self.serving)
         for override in self.mesh.overrides.all():
             with Contained("overrides"):
@@ -260,6 +278,7 @@ class Node:
         return applied
 
     def _new_reloader(self) -> Reloader:
+        """Return the reloader, which continues with the reload history of the previous `Node`."""
         reloader = Reloader(
             self.parts.config.load,
             self.settings,
@@ -281,18 +300,22 @@ class Node:
         return reloader
 
     def _watch_sessions(self) -> None:
-        """Connect the stick table to the data plane: secrets, balancing, and checks of moves."""
+        """Connect the stick table to the data plane: secrets, balancing, and moves of sessions."""
         cookie_secrets, key_secret = self._secrets()
         self.serving.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         self.mesh.pins.on_moved = self.serving.plane.count_move
         self.mesh.pins.choose_by_hash = self.serving.plane.choose_by_hash
         self.serving.rooms.follow(self.store)
+        # Equal names under different sticky rules become one room (shared session) only once the
+        # releases of all members do that.
         self.mesh.watch_view(
             lambda: self.serving.merge_names(
                 merges=not self.mesh.lacking(Feature.ROOM_NAMES, or_dead=True)
             )
         )
         self.mesh.table.why_unusable = self._why_unusable
+
+        # Before a session moves away from a backend, peers are asked whether they can reach it.
         plane = self.serving.plane
         self._peer_health = PeerHealthChecks(
             self.mesh,
@@ -302,6 +325,7 @@ class Node:
         )
         table = self.mesh.table
         table.check_move = self._peer_health.check_move
+        # These hooks may delay the claim of a new pin, or change the backend that it proposes.
         shared_keys = SharedKeys(self.mesh, lambda: plane.pools, self._peer_health)
         table.claim_shared = partial(self.serving.rooms.waits.claim, shared_keys.claim)
         table.claim_balanced = SessionBalancer(
@@ -314,7 +338,11 @@ class Node:
             self.parts.monitoring.restore_faults(self.parts.state)
 
     def _watch_fitness(self) -> None:
-        """Apply `on_sickness`, and restore which duties the previous process had given up."""
+        """Apply the option `on_sickness`, and restore which duties the node had given up.
+
+        A node that finds itself degraded ("sick") hands duties such as its floating addresses to
+        healthy nodes, unless the option says that it only reports this.
+        """
 
         def only_reports() -> bool:
             cluster = self.reloader.settings.cluster
@@ -325,7 +353,7 @@ class Node:
             self.mesh.fitness.restore(self.parts.state.fitness)
 
     def _new_tags(self) -> tuple[Tag, Tag]:
-        """Return this node's own tags: its release and its zone."""
+        """Return the tags by which members announce their release and their zone, in this order."""
         zones = Tag(
             self.mesh,
             ZONE,
@@ -338,33 +366,38 @@ class Node:
         """Exchange with the other nodes the addresses of backends that a reload has added."""
         if self.settings.cluster is None:
             return
-        whereabouts = BackendLookup(
+        lookup = BackendLookup(
             self.mesh,
             listed=self._listed_at,
             since_ms=lambda: round(1_000 * self.reloader.loaded_at),
             ahead_s=self.wall_clocks.ahead_s,
         )
         discoverer = self.serving.plane.backend_watch.discoverer
-        discoverer.find_listed = whereabouts.find
+        discoverer.find_listed = lookup.find
         discoverer.has_slower_member = self.wall_clocks.has_slower_member
 
     def _share_slow_start(self) -> None:
-        """Exchange with the other nodes since when backends have served."""
-        own = self.serving.plane.backend_watch.slow_start
+        """Exchange with the other nodes since when each backend has been up, for slow start."""
+        slow_start = self.serving.plane.backend_watch.slow_start
         mesh = self.mesh
-        shared = SharedObservations(mesh, here=own.observations, on_change=own.review)
-        own.elsewhere = shared.elsewhere
-        own.on_change = shared.send_changes
+        shared = SharedObservations(mesh, here=slow_start.observations, on_change=slow_start.review)
+        slow_start.elsewhere = shared.elsewhere
+        slow_start.on_change = shared.send_changes
 
     def _listed_at(self, pool: PoolName, backend: BackendName) -> Address | None:
-        settings = self.reloader.settings.pools.get(pool)
-        listed = () if settings is None else settings.backends
-        return next((each.address for each in listed if each.name == backend), None)
+        """Return a backend's address in the configuration in force; None if it is not there."""
+        pool_settings = self.reloader.settings.pools.get(pool)
+        backends = () if pool_settings is None else pool_settings.backends
+        return next(
+            (candidate.address for candidate in backends if candidate.name == backend), None
+        )
 
     def _open_values(self) -> "NodeValues | None":
-        """Return the replicated values and this node's part as a voter; None if not needed."""
-        clients = self.settings.redis
-        if self.settings.cluster is None and (clients is None or not clients.sessions):
+        """Return the replicated values; None if there is neither a cluster nor Redis data."""
+        redis_settings = self.settings.redis
+        if self.settings.cluster is None and (
+            redis_settings is None or not redis_settings.sessions
+        ):
             return None
         from meshlb.node.values import NodeValues
 
@@ -383,6 +416,7 @@ class Node:
         certificates = NodeCertificates(
             self.parts.directory.path,
             self.mesh,
+            # Without a cluster, certificates are not shared.
             None if self.settings.cluster is None or values is None else values.shared,
             keyring=self._keyring,
             show=self.serving.use_issued,
@@ -391,7 +425,7 @@ class Node:
         return certificates
 
     def _new_pushing(self, values: "NodeValues | None") -> "ConfigPusher | None":
-        """Return the node's part in the common configuration file; None if it has none."""
+        """Return the part that applies pushed configuration; None on a witness or a lone node."""
         cluster = self.settings.cluster
         if cluster is None or cluster.witness or values is None:
             return None
@@ -400,7 +434,7 @@ class Node:
         from meshlb.node.config.pushing import ConfigPusher
 
         folder = self.parts.directory.path
-        common = CommonFile(
+        pushed_config = CommonFile(
             self.mesh,
             self.parts.config,
             values=values.shared,
@@ -409,15 +443,17 @@ class Node:
             folder=folder,
         )
         new_addresses = NewAddressCheck(self.mesh, self.addresses.addresses)
-        return ConfigPusher(common, self.mesh, self.programs, new_addresses)
+        return ConfigPusher(pushed_config, self.mesh, self.programs, new_addresses)
 
     def _new_rotator(self, values: "NodeValues | None") -> "CredentialRotator | None":
         if self.pushing is None or values is None:
             return None
         from meshlb.node.config.rotations import CredentialRotator
 
-        common = self.pushing.common
-        return CredentialRotator(self.mesh, common, values=values.shared, reloader=self.reloader)
+        pushed_config = self.pushing.common
+        return CredentialRotator(
+            self.mesh, pushed_config, values=values.shared, reloader=self.reloader
+        )
 
     def _follow_settings(self, settings: Settings) -> None:
         self.certificates.use(settings)
@@ -429,6 +465,7 @@ class Node:
             self.parts.config.mark_applied()
 
     def _update_environment(self, settings: Settings) -> None:
+        """Update the admin API's address in the environment file, off the event loop."""
         self.mesh.disk.submit("environment", lambda: follow_admin(self.parts.config.path, settings))
 
     def _follow_credentials(self, settings: Settings) -> None:
@@ -438,14 +475,20 @@ class Node:
             self.pushing.common.wake()  # A rotation or `ca.pem` may be due for the new files.
 
     def _new_redis_service(self) -> RedisService:
-        shared = None if self.values is None else self.values.shared
+        shared_values = None if self.values is None else self.values.shared
         port = self.parts.listening.redis
         gate = RedisGate(self.serving.plane.limits, self.serving.plane.access_logs)
+        # This node can take over Redis clients from a sick node while it serves and is not drained.
         self.mesh.fitness.offer(
             Duty.REDIS, lambda: self.redis.is_serving and not self.addresses.is_away
         )
         return RedisService(
-            self.settings.redis_clients, self.mesh, port, shared, self.parts.reactor, gate=gate
+            self.settings.redis_clients,
+            self.mesh,
+            port,
+            shared_values,
+            self.parts.reactor,
+            gate=gate,
         )
 
     def _new_addresses(self) -> FloatingAddresses:
@@ -461,6 +504,7 @@ class Node:
         )
         self.redis.floating = addresses.addresses.keys()
         state = self.parts.state
+        # Continue with the floating addresses that the previous `Node` had.
         addresses.recall(state.addresses, state.used_addresses, is_away=state.is_drained)
         return addresses
 
@@ -472,6 +516,7 @@ class Node:
         self._sensors = ServingSensors(self.mesh, self.serving, self.redis, self.addresses, pinged)
 
     def _new_readiness(self) -> Readiness:
+        # In a tie (a partial partition), members compare these to choose the side that wins.
         self.mesh.membership.ties.count_pools = lambda: self.readiness.count_pools()
         self.mesh.membership.ties.is_serving = self.mesh.fitness.is_serving
         return Readiness(
@@ -479,13 +524,14 @@ class Node:
         )
 
     def _leave_timeout_s(self) -> float:
-        """Return how long an address that moves on purpose may wait for long requests."""
+        """Return how long a planned move of a floating address may wait for long requests."""
         if why_unfit(self.mesh, Duty.ADDRESS):
-            return 0.0
+            return 0.0  # This node is sick, so its addresses move at once.
         total_s = self.reloader.settings.node.shutdown_timeout_s
         return total_s * ADDRESSES_FRACTION_MAX if self._leaving.is_set() else total_s
 
     def _new_names(self) -> DelegatedNames:
+        # This node can replace a sick one in the DNS answers while it is ready and reachable.
         self.mesh.fitness.offer(
             Duty.DNS,
             lambda: (
@@ -505,11 +551,13 @@ class Node:
         )
 
     def _new_upgrades(self) -> RequestedUpgrades:
+        """Return the part that upgrades this node when another member asks for that."""
+
         def why_not_ready() -> str:
             if self.is_taking_over or self.serving.handover.is_paused:
                 return UPGRADING
-            minority = "" if self.mesh.is_quorate else "it is not in the majority"
-            return why_closed(self.mesh, self.serving) or self.readiness.lacks() or minority
+            why_no_majority = "" if self.mesh.is_quorate else "it is not in the majority"
+            return why_closed(self.mesh, self.serving) or self.readiness.lacks() or why_no_majority
 
         return RequestedUpgrades(
             self.mesh,
@@ -540,7 +588,7 @@ class Node:
         )
 
     def _load(self) -> NodeLoad:
-        """Return this node's WebSockets, and why a rebalance must not send it more."""
+        """Return this node's WebSocket counts, and why a rebalance must not send it more, if so."""
         counters = self.serving.counters()
         reason = self.readiness.why_not_ready() or self.readiness.why_unfit()
         if self._leaving.is_set():
@@ -552,6 +600,7 @@ class Node:
         return NodeLoad(counters.websockets, counters.proxy.websockets_rebalanced, reason)
 
     def _keyring(self) -> Keyring:
+        """Return the cluster's keyring, or without a cluster one with this node's own secret."""
         keys = self.mesh.keys
         return Keyring((own_secret(self.parts.directory.path),)) if keys is None else keys.keyring
 
@@ -582,6 +631,7 @@ class Node:
 
     def _new_plane(self, role: ProcessRole) -> DataPlane:
         cookie_secrets, key_secret = self._secrets()
+        # The data plane takes ownership of the listeners' sockets.
         sockets = self.parts.listening.listeners
         self.parts.listening.listeners = {}
         return DataPlane(
@@ -605,15 +655,17 @@ class Node:
         """Serve until told to leave, or until another process is ready to take over.
 
         Returns:
-            That process, in which case serving is paused; None if the node has left.
+            The new process, in which case serving is paused; None if the node has left.
         """
         parts = self.parts
-        if self._is_first and parts.inheritance is None:
+        if self._is_first and parts.inheritance is None:  # In an upgrade, they are handed over.
             with Contained("recent events"):
                 restore_events(parts.directory.path)
+
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "signals", self._handle_signals, nursery)
             if self._is_first:
+                # The data plane runs in the process's nursery, because it outlives this `Node`.
                 await parts.nursery.start(partial(self.serving.run, may_listen=self._may_listen))
                 if parts.inheritance is not None:
                     parts.inheritance.equip(self.serving)
@@ -627,6 +679,7 @@ class Node:
                 self._update_environment(self.reloader.settings)
             self.reloader.begin()
             nursery.start_soon(self._open_when_ready, nursery)
+
             await self._ends.wait()
             successor = await self._prepare_upgrade()
             if successor is None:
@@ -634,12 +687,14 @@ class Node:
             else:
                 await self._pause(successor)
             nursery.cancel_scope.cancel()
+
         if successor is not None and self._leaving.is_set():
+            # A stop request has arrived during the pause; the handover passes it on.
             parts.supervision.requeue_stop()
         return successor
 
     def _start_parts(self, nursery: trio.Nursery) -> None:
-        """Start the background work, each part of which can fail alone."""
+        """Start the background tasks, each of which is restarted on its own after a bug."""
 
         def keep(part: str, run: Callable[..., Awaitable[None]], *arguments: object) -> None:
             nursery.start_soon(keep_running, part, run, *arguments, name=part)
@@ -684,22 +739,26 @@ class Node:
     def _is_first_member(self) -> bool:
         """Return whether this node's name sorts first among the alive nodes that serve clients."""
         members = self.mesh.members()
-        names = [m.name for m in members if m.state is MemberState.ALIVE and not m.is_witness]
+        names = [
+            member.name
+            for member in members
+            if member.state is MemberState.ALIVE and not member.is_witness
+        ]
         return min(names, default=None) == self.mesh.name
 
     def close(self) -> None:
-        """Release what this membership has opened itself; call it after `run`."""
+        """Release what this object has opened itself; call it after `run`."""
         self.addresses.close()
         self.absent.close()
         self.store.note_wall_clock(self.mesh.clock.now(), time.time())
         if self.voting is not None:
             self.voting.close()
 
-    def _announce(self, admin: object) -> None:
+    def _announce(self, admin_address: object) -> None:
         log.info(
             "node started",
             node=self.settings.node.name,
-            admin=str(admin),
+            admin=str(admin_address),
             cluster=str(self.mesh.membership.me.address)
             if self.settings.cluster is not None
             else None,
@@ -710,10 +769,12 @@ class Node:
         )
 
     async def _open_when_ready(self, nursery: trio.Nursery) -> None:
-        """Accept clients once the table is in sync."""
+        """Accept clients once the stick table is in sync, and the configuration is up to date."""
         parts = self.parts
         is_reload_due = self.parts.state.is_reload_due
         self.mesh.counters.claims.update(parts.state.claims)
+
+        # Wait for everything that clients need. `readiness` returns (is in sync, reason).
         while not self.mesh.readiness()[0]:  # noqa: ASYNC110 - it depends on many things
             await trio.sleep(READY_POLL_S)
         await nursery.start(keep_running, "files in data_dir", self.mesh.disk.run)
@@ -722,9 +783,11 @@ class Node:
         if self.pushing is not None:
             await run_once("pushed configuration", self.pushing.common.catch_up)
         await keep_running("Kubernetes", parts.kubernetes.wait_applied)
-        if self._is_first:
+        if self._is_first:  # Otherwise the data plane still has its rate-limit counts.
             with Contained("shared rate limits"):
                 self._limits.inherit(parts.state.admitted)
+
+        # Accept clients, and continue with what the previous `Node` has left.
         self._may_listen.set()
         await self.serving.wait_accepting()
         with Contained("monitoring"):
@@ -736,31 +799,37 @@ class Node:
             self.ports.earlier_outcomes = missing_port_outcomes(self.ports, outcomes)
         with Contained("Redis clients"):
             self.redis.adopt(parts.redis_clients)
-        parts.redis_clients, parts.state = (), NodeState()
+        parts.redis_clients = ()
+        parts.state = NodeState()
+
         freeze_gc()
         log.info("node ready", node=self.settings.node.name)
         sd_notify.tell_ready()
-        if (inheritance := parts.inheritance) is not None:
-            parts.inheritance, self._has_all = None, trio.Event()
-            parts.nursery.start_soon(self._inherit, inheritance)
+        if (handoff := parts.inheritance) is not None:
+            parts.inheritance = None
+            self._has_all = trio.Event()
+            parts.nursery.start_soon(self._inherit, handoff)
         else:
             self._settle()
         self.serves.set()
-        if is_reload_due:
+        if is_reload_due:  # A SIGHUP has arrived during the upgrade.
             await run_once("reloads", self._reload)
 
     def _inherit_times(self) -> None:
-        """Restore since when findings and unchanged backend states have lasted."""
+        """Restore since when each finding has lasted, and each backend whose state is unchanged."""
         self.parts.monitoring.restore_incidents(self.parts.state)
         for pool, name, state, since in self.parts.state.backends_since:
             backend = self.serving.backend(pool, name)
             if backend is not None and backend.state.value == state:
                 backend.state_since = since
 
-    async def _inherit(self, inheritance: NodeHandoff) -> None:
-        """Take over from the previous process, and then move the listeners to their addresses."""
+    async def _inherit(self, handoff: NodeHandoff) -> None:
+        """Take over the connections of the previous process.
+
+        Afterwards, move any listener whose configured address has changed in the upgrade.
+        """
         parts = self.parts
-        await inheritance.take(self.serving, self.redis, parts.directory, parts.supervision)
+        await handoff.take(self.serving, self.redis, parts.directory, parts.supervision)
         log.info("upgrade: this process has taken over", version=__version__)
         self._has_all.set()
         self._settle()
@@ -772,16 +841,17 @@ class Node:
         return self.parts.inheritance is not None or not self._has_all.is_set()
 
     def _settle(self) -> None:
-        """Tell the stores that no previous process can resume as this node any more."""
+        """Let the stores use their journals, as no previous process can reopen them any more."""
         self.store.allow_journal()
         if self.voting is not None:
             self.voting.settle()
 
     async def _handle_signals(self, nursery: trio.Nursery) -> None:
-        async for number in self.parts.supervision.queue:
-            if number == signal.SIGUSR2:
+        """Upgrade on SIGUSR2, reload on SIGHUP, and stop on any other signal."""
+        async for signal_number in self.parts.supervision.queue:
+            if signal_number == signal.SIGUSR2:
                 nursery.start_soon(run_once, "upgrades", self._upgrade_by_signal)
-            elif number == signal.SIGHUP:
+            elif signal_number == signal.SIGHUP:
                 # A waiting reload has not read the file yet, so it also covers this signal.
                 if not self.reloader.is_waiting:
                     nursery.start_soon(run_once, "reloads", self._reload)
@@ -803,21 +873,24 @@ class Node:
         """Start the new program, which takes over a moment later.
 
         Raises:
-            UpgradeError: it cannot take over, and nothing has changed.
+            UpgradeError: the new program cannot take over, and nothing has changed.
         """
-        with trio.move_on_after(EMPTYING_S_MAX) as emptying:
+        # Write the stick table's journal to its tables now, while clients are still served.
+        # `empty_journal` returns whether more is left.
+        with trio.move_on_after(EMPTYING_S_MAX) as flush_scope:
             while self.store.empty_journal():  # noqa: ASYNC110 - later, clients would wait for it
                 await trio.sleep(READY_POLL_S / 10)
-        if emptying.cancelled_caught or (self.store.degraded and self.store.is_disk_busy()):
+        if flush_scope.cancelled_caught or (self.store.degraded and self.store.is_disk_busy()):
             reason = "the disk is too slow to take the latest pins: try again"
             log.error("upgrade failed; this process keeps serving", reason=reason, faults=[])
             raise UpgradeError(reason)
+
         if not self.serving.accepting or self._leaving.is_set():
             raise UpgradeError("the node is not serving clients at the moment")
-        await self._has_all.wait()
-        reloads = self.reloader.succeeded
+        await self._has_all.wait()  # The upgrade before this one has to be complete.
+        reloads_so_far = self.reloader.succeeded
         successor = await self.parts.upgrader.start(self.reloader.settings)
-        self._reloads_before_upgrade = reloads
+        self._reloads_before_upgrade = reloads_so_far
         self.parts.nursery.start_soon(self._end_for_successor)
         return successor
 
@@ -827,7 +900,7 @@ class Node:
             await self.upgrade()
 
     async def _replace_if_restored(self, memory_restored: trio.Event) -> None:
-        """Continue in a new process if this one was restored from a snapshot with memory.
+        """Continue in a new process if this one was restored from a snapshot of a machine's memory.
 
         This process would reuse sequence numbers of datagrams and broadcasts, which peers refuse.
         """
@@ -837,29 +910,30 @@ class Node:
             await self.upgrade()
 
     async def _end_for_successor(self) -> None:
+        """Make `run` pause, once the response to the upgrade request has had time to be sent."""
         await trio.sleep(ANSWER_S)
         self._ends.set()
 
     async def _prepare_upgrade(self) -> Successor | None:
-        """Wait until no address is moving, and return the new process; None if this node stops.
+        """Wait until no floating address is moving, and return the new process of the upgrade.
 
-        A stop calls off the upgrade, because the rest of a drain and the stop of the new process
-        could each take a whole `shutdown_timeout`.
+        Return None if this node stops instead. A stop calls off the upgrade, because the rest of a
+        drain and the stop of the new process could each take a whole `shutdown_timeout`.
         """
         successor = self.parts.upgrader.successor
         if self._leaving.is_set() or successor is None:
             return None
         is_prepared = False
-        async with trio.open_nursery() as waiting:
+        async with trio.open_nursery() as nursery:
 
             async def cancel_at_stop() -> None:
                 await self._leaving.wait()
-                waiting.cancel_scope.cancel()
+                nursery.cancel_scope.cancel()
 
-            waiting.start_soon(run_once, "upgrades", cancel_at_stop)
+            nursery.start_soon(run_once, "upgrades", cancel_at_stop)
             await self.addresses.prepare_rest()
             is_prepared = True
-            waiting.cancel_scope.cancel()
+            nursery.cancel_scope.cancel()
         if is_prepared:
             return successor
         await successor.give_up()
@@ -867,15 +941,15 @@ class Node:
         return None
 
     async def _pause(self, successor: Successor) -> None:
-        """Start nothing new, and share everything that this node knows with the cluster."""
+        """Stop all new work for an upgrade, and share all that this node knows with the cluster."""
         self.mesh.fitness.freeze_for_upgrade()
         self.names.rest()
         parts = self.parts
-        abilities = successor.redis_abilities
-        parts.redis_clients = await self.redis.rest(abilities, timeout_s=REDIS_S_MAX)
-        with Contained("upgrades") as opening:
+        redis_abilities = successor.redis_abilities
+        parts.redis_clients = await self.redis.rest(redis_abilities, timeout_s=REDIS_S_MAX)
+        with Contained("upgrades") as socket_creation:
             control_sockets = successor.open_control_sockets(self.serving.processes)
-        if opening.has_failed:  # The handover then fails, and this process resumes.
+        if socket_creation.has_failed:  # The handover then fails, and this process resumes.
             await successor.give_up()
             control_sockets = []
         await self.serving.handover.pause(control_sockets)
@@ -884,13 +958,17 @@ class Node:
         parts.state = self._state()
 
     def _state(self) -> NodeState:
-        """Return the state that the next membership continues with, here or in a new process."""
+        """Return the state with which the next `Node` continues, here or in a new process."""
         # Trio's clock has a different offset in each process, so pass on `time.monotonic` values.
         ahead_s = time.monotonic() - trio.current_time()
         members = self.mesh.members()
-        alive = {m.name: m.since + ahead_s for m in members if m.state is MemberState.ALIVE}
+        alive_since = {
+            member.name: member.since + ahead_s
+            for member in members
+            if member.state is MemberState.ALIVE
+        }
         state = NodeState(
-            members=alive,
+            members=alive_since,
             addresses=self.addresses.kept(),
             used_addresses=self.addresses.used(),
             is_drained=self.addresses.is_away,
@@ -905,8 +983,8 @@ class Node:
             is_reload_due=self._reloads_due > 0,
             fitness=self.mesh.fitness.pack(),
             backends_since=[
-                (*name, backend.state.value, backend.state_since)
-                for name, backend in self.serving.backends()
+                (*backend_id, backend.state.value, backend.state_since)
+                for backend_id, backend in self.serving.backends()
             ],
         )
         with Contained("monitoring"):
@@ -915,16 +993,19 @@ class Node:
         return state
 
     async def _reload(self) -> None:
-        """Reload on SIGHUP; the log has the faults. During an upgrade, the next process does it."""
+        """Reload the configuration on SIGHUP; errors go to the log.
+
+        During an upgrade, `_reloads_due` stays raised, so that the next process does the reload.
+        """
         self._reloads_due += 1
         if self.serving.handover.is_paused and self.serves.is_set():
-            return
+            return  # The node is paused for an upgrade.
         sd_notify.tell_reloading()
         try:
             await self.reloader.reload()
         except ConfigError:
             if self.serving.handover.is_paused and self.serves.is_set():
-                return
+                return  # An upgrade has begun meanwhile, so the reload stays due.
         finally:
             sd_notify.tell_ready()
         self._reloads_due -= 1
@@ -932,8 +1013,8 @@ class Node:
     async def _leave(self) -> None:
         """Drain and leave the cluster within `shutdown_timeout`."""
         total_s = self.reloader.settings.node.shutdown_timeout_s
-        ends_at = trio.current_time() + total_s
-        farewell_s = min(LEAVE_S_MAX, total_s * LEAVE_FRACTION_MAX)
+        deadline = trio.current_time() + total_s
+        leave_s = min(LEAVE_S_MAX, total_s * LEAVE_FRACTION_MAX)
         sd_notify.tell_stopping()
         self.parts.supervision.note_stopping()
         log.info(
@@ -941,26 +1022,33 @@ class Node:
             node=self.settings.node.name,
             within_s=total_s,
         )
-        if cost := cost_of_leaving(self.mesh.membership):
+        if quorum_warning := cost_of_leaving(self.mesh.membership):
             log.warning(
                 "this node is shutting down, which leaves the cluster without a majority",
-                reason=cost,
+                reason=quorum_warning,
             )
+
+        # First direct new clients elsewhere: by DNS, and by releasing the floating addresses.
         with Contained("DNS server"):
             self.names.leave()
         with trio.move_on_after(total_s * INHERIT_FRACTION_MAX):
             await self._has_all.wait()
         with trio.move_on_after(total_s * ADDRESSES_FRACTION_MAX):
+            # This releases each address once its clients have gone.
             await run_once("floating addresses", self.addresses.stay_away)
         with trio.move_on_after(ADDRESSES_CUT_S_MAX):
             await run_once("floating addresses", self.addresses.cut_and_give_up)
         with Contained("floating addresses"):
             self.addresses.give_up()
-        ends_at -= farewell_s
-        redis_s = total_s * REDIS_FRACTION_MIN if self.redis.clients else 0.0
-        await self.serving.drain(timeout_s=max(0.0, ends_at - trio.current_time() - redis_s))
-        await self.redis.close(timeout_s=max(0.0, ends_at - trio.current_time()))
-        with trio.move_on_after(farewell_s):
+
+        # Then drain, but reserve time for the Redis clients and for leaving the cluster.
+        deadline -= leave_s
+        redis_reserve_s = total_s * REDIS_FRACTION_MIN if self.redis.clients else 0.0
+        await self.serving.drain(
+            timeout_s=max(0.0, deadline - trio.current_time() - redis_reserve_s)
+        )
+        await self.redis.close(timeout_s=max(0.0, deadline - trio.current_time()))
+        with trio.move_on_after(leave_s):
             await self.mesh.leave()
         log.info("this node has shut down and left the cluster", node=self.settings.node.name)
 
@@ -973,16 +1061,18 @@ class Node:
 
     def _why_unusable(self, pool: PoolName, backend: BackendName) -> str:
         """Return why sessions leave a backend, as this node sees it now."""
-        known = self.serving.backend(pool, backend)
-        if known is None:
-            found_by = self.serving.plane.backend_watch.discoverer.of(pool)
-            if found_by is not None:
-                return f"{found_by.source} no longer resolves to {backend}"
+        running_backend = self.serving.backend(pool, backend)
+        if running_backend is None:
+            discovery = self.serving.plane.backend_watch.discoverer.of(pool)
+            if discovery is not None:
+                return f"{discovery.source} no longer resolves to {backend}"
             return f"{backend} is not configured any more"
-        if known.state is BackendState.MAINTENANCE:
+        if running_backend.state is BackendState.MAINTENANCE:
             return f"{backend} is in maintenance"
-        if known.state is BackendState.DOWN:
-            return f"{backend} is down" + (f", {known.reason}" if known.reason else "")
-        if known.state is BackendState.DRAINING:
+        if running_backend.state is BackendState.DOWN:
+            return f"{backend} is down" + (
+                f", {running_backend.reason}" if running_backend.reason else ""
+            )
+        if running_backend.state is BackendState.DRAINING:
             return f"{backend} is draining, and was emptied by an operator or could not be reached"
         return f"{backend} could not be reached"

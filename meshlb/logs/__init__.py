@@ -1,1 +1,1 @@
-"""The log of a node: where it is written, in which form, and how floods are held back."""
+"""The log of a node: where it is written, in which format, and how floods of lines are limited."""

@@ -1,10 +1,10 @@
-"""Logs and counts the exceptions that nobody expected, and that this process has survived.
+"""Logs and counts the unexpected exceptions that this process has survived.
 
-`net.containment` decides what such an exception ends. A *part* is the work that it has interrupted,
-named as an operator would name it, such as "health checks".
+`net.containment` decides what such an exception ends. Each is reported with the part of the node
+that it has interrupted, named as an operator would name it, such as "health checks".
 
-Workers and earlier processes pass their bugs on to the node's main process. An upgrade begins with
-an empty register, as the new program may have fixed them.
+Workers, and old processes that remain after an upgrade, pass their bugs on to the node's main
+process. After an upgrade the register is empty, as the new program may have fixed the old bugs.
 """
 
 import contextlib
@@ -19,7 +19,8 @@ import structlog
 from meshlb.bounded import keep_newest
 
 BUGS_MAX: Final = 32
-"""The most bugs that are kept apart. Beyond it, the one that occurred longest ago is forgotten."""
+"""The most distinct bugs that are kept. Beyond it, the bug that occurred longest ago is forgotten.
+"""
 
 FRAMES_MAX: Final = 12
 """How many of the innermost frames of a traceback are kept; the log has all of them."""
@@ -28,9 +29,13 @@ log = structlog.get_logger()
 
 
 class Bug(NamedTuple):
-    """All occurrences of one exception at one line, without its message, which may quote users."""
+    """All occurrences of one exception at one line.
+
+    The exception's message is left out, because it may quote the data of users.
+    """
 
     part: str
+    """The part of the node that was interrupted, such as "health checks"."""
     error: str
     """The name of the exception's class."""
     frames: tuple[str, ...]
@@ -50,6 +55,7 @@ class BugRegister:
 
     def add(self, bug: Bug) -> None:
         """Count the occurrences of `bug`, together with earlier ones."""
+        # Occurrences are the same bug if they agree in part, exception class and innermost frame.
         key = bug.part, bug.error, *bug.frames[-1:]
         with self._lock:
             self.total += bug.times
@@ -58,12 +64,12 @@ class BugRegister:
             keep_newest(self._bugs, key, bug, BUGS_MAX)
 
     def all(self) -> list[Bug]:
-        """Return the bugs, the latest last."""
+        """Return the bugs, ordered by their latest occurrence."""
         with self._lock:
             return list(self._bugs.values())
 
     def take(self) -> list[Bug]:
-        """Return the bugs, the latest last, and forget them."""
+        """Return the bugs, ordered by their latest occurrence, and forget them."""
         with self._lock:
             taken = self.all()
             self._bugs = {}
@@ -86,7 +92,7 @@ def report_bug(
 
 
 def first_failure(error: BaseException | None) -> BaseException | None:
-    """Return `error`, or the first exception in that group which is not a cancellation."""
+    """Return `error`; of an exception group, its first exception, preferably not a cancellation."""
     while isinstance(error, BaseExceptionGroup):
         error = (error.subgroup(Exception) or error).exceptions[0]
     return error

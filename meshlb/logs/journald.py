@@ -1,7 +1,8 @@
-"""The priority of lines on stderr, where that is the journal of systemd.
+"""Marks log lines with their priority when stderr goes to the journal of systemd.
 
 The journal reads the priority from a prefix of each line (see sd-daemon(3)), so that
-`journalctl -p warning` finds it. Imports nothing slow: every command needs it to report errors.
+`journalctl -p warning` finds the line. This module imports nothing slow, because every command
+needs it to report errors.
 """
 
 import os
@@ -14,14 +15,14 @@ STDERR = 2
 
 def is_stderr() -> bool:
     """Return whether stderr goes to the journal: $JOURNAL_STREAM names its device and inode."""
-    stated = os.environ.get("JOURNAL_STREAM")
-    if stated is None:
+    journal_stream = os.environ.get("JOURNAL_STREAM")
+    if journal_stream is None:
         return False
     try:
         status = os.fstat(STDERR)
     except OSError:  # It was closed.
         return False
-    return stated == f"{status.st_dev}:{status.st_ino}"
+    return journal_stream == f"{status.st_dev}:{status.st_ino}"
 
 
 def with_priority(text: str, level: str) -> str:

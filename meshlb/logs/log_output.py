@@ -1,9 +1,8 @@
-"""How a node logs: to stderr, as text in a terminal and as JSON elsewhere.
+"""Configures a node's log: it goes to stderr, as text in a terminal and as JSON elsewhere.
 
-`chosen` keeps the level and format, so that workers can be started with the same ones. `unblock`
-lets a thread do the writing: the reader of the log may stall (a stopped terminal, a container's log
-driver, a hung disk), and no event loop should wait for that. A line that cannot be written, because
-the disk is full or the reader is gone, is lost, and the node continues.
+The reader of the log may stall (a stopped terminal, a container's log driver, a hung disk), and no
+event loop should wait for that. So after `unblock`, a thread does the writing. A line that cannot
+be written, because the disk is full or the reader is gone, is lost, and the node continues.
 """
 
 import atexit
@@ -39,7 +38,7 @@ WRITE_AGAIN_S: Final = 0.25
 STDERR: Final = 2
 
 chosen = {"level": "info", "form": "auto"}
-"""The arguments of the latest `configure`."""
+"""The arguments of the latest `configure`, so that workers can be started with the same ones."""
 
 log = structlog.get_logger()
 
@@ -47,7 +46,7 @@ log = structlog.get_logger()
 class StderrOutlet(io.TextIOBase):
     """Replaces `sys.stderr`: `write` never waits, as a thread does the actual writing.
 
-    Text up to the end of a line is written completely, or dropped.
+    A line is either queued as a whole, or dropped.
 
     Attributes:
         dropped: how many lines were lost since the start.
@@ -58,11 +57,15 @@ class StderrOutlet(io.TextIOBase):
         self.dropped = 0
         self._descriptor = descriptor
         self._reported = 0
+        """How many of the dropped lines the log has mentioned."""
         self._written = 0
         self._is_torn = False
+        """Whether a failed write has left half a line, which the next write has to end first."""
         self._thread_runs = False
         self._local = threading.local()
-        # A queue that allows a `put` during a `put`, for instance by a destructor that logs.
+        """Per thread, the attribute `begun` has the text that is not followed by a newline yet."""
+        # `SimpleQueue` allows a `put` during a `put`, for instance by a destructor that logs. An
+        # event in the queue is set once the lines before it are written; see `drain`.
         self._lines: SimpleQueue[bytes | threading.Event] = SimpleQueue()
 
     @property
@@ -83,11 +86,13 @@ class StderrOutlet(io.TextIOBase):
         return True
 
     def write(self, text: str) -> int:
-        """Pass on all complete lines, and keep the beginning of another one for the next call."""
-        whole, newline, rest = (getattr(self._local, "begun", "") + text).rpartition("\n")
-        self._local.begun = rest
+        """Queue all complete lines, and keep an unfinished line for the next call."""
+        complete_lines, newline, partial_line = (
+            getattr(self._local, "begun", "") + text
+        ).rpartition("\n")
+        self._local.begun = partial_line
         if newline:
-            self._put((whole + newline).encode(errors="backslashreplace"))
+            self._put((complete_lines + newline).encode(errors="backslashreplace"))
         return len(text)
 
     def _put(self, lines: bytes) -> None:
@@ -95,15 +100,15 @@ class StderrOutlet(io.TextIOBase):
             self.dropped += lines.count(b"\n")
         elif self._is_started():
             self._lines.put(lines)
-        elif is_writable(self._descriptor):
+        elif is_writable(self._descriptor):  # There is no thread, so write here if that is quick.
             self._pass_on(lines)
         else:
             self.dropped += lines.count(b"\n")
 
     def _is_started(self) -> bool:
-        """Return whether the writing thread runs; the first line starts it."""
+        """Start the writing thread unless it is running; return False if that is not possible."""
         if not self._thread_runs:
-            self._thread_runs = True  # This also covers messages of the start itself.
+            self._thread_runs = True  # Set it first, in case starting the thread writes to stderr.
             try:
                 threading.Thread(target=self._run, name="log", daemon=True).start()
             except RuntimeError:  # The machine has no thread to spare just now.
@@ -124,42 +129,45 @@ class StderrOutlet(io.TextIOBase):
             if isinstance(lines, threading.Event):
                 lines.set()
             elif self._pass_on(lines) and self._lines.qsize() < LINES_MAX // 2:
-                count = self.dropped - self._reported
+                # The output works again and the queue has space, so report the lines that were
+                # lost.
+                newly_dropped = self.dropped - self._reported
                 self._reported = self.dropped
-                if count:
+                if newly_dropped:
                     log.warning(
-                        "dropped lines of this log: its output did not accept them", lines=count
+                        "dropped lines of this log: its output did not accept them",
+                        lines=newly_dropped,
                     )
 
     def _pass_on(self, lines: bytes) -> bool:
-        """Write, however long it takes; return whether that succeeded."""
-        left = memoryview(b"\n" + lines if self._is_torn else lines)
-        size = len(left)
+        """Write `lines`, however long it takes; return whether that succeeded."""
+        remaining = memoryview(b"\n" + lines if self._is_torn else lines)
+        size = len(remaining)
         try:
-            while left:
+            while remaining:
                 try:
-                    left = left[os.write(self._descriptor, left) :]
+                    remaining = remaining[os.write(self._descriptor, remaining) :]
                 except BlockingIOError:  # Another process that shares it has made it non-blocking.
                     is_writable(self._descriptor, timeout_s=1.0)
         except OSError:
             self.dropped += lines.count(b"\n")
-            self._is_torn = self._is_torn or len(left) < size
+            self._is_torn = self._is_torn or len(remaining) < size
             return False
         self._is_torn = False
         self._written += 1
         return True
 
     def drain(self) -> None:
-        """Wait until everything is written, but only while the output is being read."""
+        """Wait a limited time until everything is written; give up if the output is stalled."""
         if getattr(self._local, "begun", ""):
             self.write("\n")
-        through = threading.Event()
-        self._lines.put(through)
-        until = time.monotonic() + EXIT_S_MAX
-        written = -1
-        while written != self._written and time.monotonic() < until:
+        all_written = threading.Event()
+        self._lines.put(all_written)
+        deadline = time.monotonic() + EXIT_S_MAX
+        written = -1  # The loop ends when a wait has passed without any write.
+        while written != self._written and time.monotonic() < deadline:
             written = self._written
-            if not self._thread_runs or through.wait(EXIT_STILL_S_MAX):
+            if not self._thread_runs or all_written.wait(EXIT_STILL_S_MAX):
                 return
 
 
@@ -178,16 +186,18 @@ def unblock() -> None:
     global _outlet
     if sys.stderr is not sys.__stderr__:
         return  # A test has replaced it, or this was done before.
+    # If stdin, stdout or stderr is closed, open /dev/null in its place. Otherwise a file of the
+    # store could get that descriptor.
     with contextlib.suppress(OSError):
         while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
-            pass  # It was closed: a file of the store must not get its number.
+            pass
         os.close(descriptor)
     sys.stderr = _outlet = StderrOutlet(STDERR)
     atexit.register(_outlet.drain)
 
 
 def drain() -> None:
-    """Wait until all lines of this process are written, but only while the output is being read."""
+    """Wait a limited time until this process's log is written, unless the output is stalled."""
     if _outlet is not None:
         _outlet.drain()
 
@@ -200,38 +210,42 @@ def dropped() -> int:
 def configure(*, level: str, form: str) -> None:
     """Configure structlog for this process; `level` and `form` are the options of `meshlb run`."""
     chosen.update(level=level, form=form)
-    least = logging.getLevelName(level.upper())
+    min_level = logging.getLevelName(level.upper())
     in_colour = sys.stderr.isatty()
     as_text = form == "text" or (form == "auto" and in_colour)
-    shared: list[structlog.typing.Processor] = [
+
+    processors: list[structlog.typing.Processor] = [
         _RepeatedErrors(),
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
-        _keep_and_filter(least),
+        _keep_and_filter(min_level),
         structlog.processors.TimeStamper(fmt="iso", utc=True),
     ]
     render: structlog.typing.Processor
     if as_text:
-        shared.append(_legibly)
+        processors.append(_legibly)
         render = structlog.dev.ConsoleRenderer(
             colors=in_colour, exception_formatter=_write_traceback
         )
     else:
-        shared += [structlog.processors.format_exc_info, _begin_with_the_event]
+        processors += [structlog.processors.format_exc_info, _begin_with_the_event]
         render = structlog.processors.JSONRenderer()
-    shared.append(_for_the_journal(render) if journald.is_stderr() else render)
+    processors.append(_for_the_journal(render) if journald.is_stderr() else render)
+
     structlog.configure(
-        processors=shared,
-        wrapper_class=_logger_class(min(least, logging.INFO)),
+        processors=processors,
+        # Even at a higher level, info events have to reach the list of recent events.
+        wrapper_class=_logger_class(min(min_level, logging.INFO)),
         logger_factory=structlog.WriteLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=False,
     )
-    accepting = logging.getLogger("trio.serve_listeners")
-    accepting.handlers = [_AcceptFailures()]
-    accepting.propagate = False
+
+    accept_logger = logging.getLogger("trio.serve_listeners")
+    accept_logger.handlers = [_AcceptFailures()]
+    accept_logger.propagate = False
 
 
-def _logger_class(least: int) -> type[structlog.typing.FilteringBoundLogger]:
+def _logger_class(min_level: int) -> type[structlog.typing.FilteringBoundLogger]:
     """Return a class of loggers that never raise, so that a bug in logging costs only its line."""
 
     def write(
@@ -245,18 +259,21 @@ def _logger_class(least: int) -> type[structlog.typing.FilteringBoundLogger]:
             _report_failure_to_log(fields)
 
     # In spite of its underscore, structlog documents this method for subclasses.
-    base = structlog.make_filtering_bound_logger(least)
+    base = structlog.make_filtering_bound_logger(min_level)
     return type("ContainedLogger", (base,), {"_proxy_to_logger": write})
 
 
 def _report_failure_to_log(fields: Mapping[str, Any]) -> None:
-    """Report the exception that a line with `fields` has caused, unless it is such a report."""
+    """Report the exception that logging a line with `fields` has raised.
+
+    If that line was itself such a report, do nothing, which avoids endless recursion.
+    """
     if fields.get("part") != "logging":
         report_bug("logging")
 
 
-def _keep_and_filter(least: int) -> structlog.typing.Processor:
-    """Return a processor that adds to the recent events, and drops those below the level `least`.
+def _keep_and_filter(min_level: int) -> structlog.typing.Processor:
+    """Return a processor that records each event as recent, and drops those below `min_level`.
 
     So the list of recent events is the same at every level of the log.
     """
@@ -268,7 +285,7 @@ def _keep_and_filter(least: int) -> structlog.typing.Processor:
             recent.add(fields["level"], fields["event"], fields)
         except Exception:
             _report_failure_to_log(fields)
-        if logging.getLevelName(fields["level"].upper()) < least:
+        if logging.getLevelName(fields["level"].upper()) < min_level:
             raise structlog.DropEvent
         return fields
 
@@ -281,7 +298,7 @@ ERROR_LOG_EVERY_S_MAX: Final = 6 * 3_600.0
 
 
 class _RepeatedErrors:
-    """Leaves out a traceback that was logged just before, as each client may hit the same bug."""
+    """Drops a traceback that was logged a short time ago, as each client may hit the same bug."""
 
     def __init__(self) -> None:
         self._throttle = LogThrottle(ERROR_LOG_EVERY_S, interval_s_max=ERROR_LOG_EVERY_S_MAX)
@@ -299,13 +316,14 @@ class _RepeatedErrors:
 
 
 WAITING_LOG_EVERY_S: Final = 60.0
-"""How often the log repeats that connections wait for a descriptor."""
+"""How often the log repeats that connections cannot be accepted, as for lack of descriptors."""
 
 
 class _AcceptFailures(logging.Handler):
     """Logs in one line why trio cannot accept connections, which it reports ten times a second.
 
-    This covers the admin API, Redis clients, members and DNS; listeners log it themselves.
+    This covers the ports of the admin API, Redis, the cluster and DNS. The proxy's listeners log
+    such failures themselves.
     """
 
     def __init__(self) -> None:
@@ -357,8 +375,12 @@ def _begin_with_the_event(
 
 
 def _for_the_journal(render: structlog.typing.Processor) -> structlog.typing.Processor:
-    def marked(logger: object, method: str, fields: structlog.typing.EventDict) -> str:
+    """Wrap the renderer `render`, so that each line begins with its priority for the journal."""
+
+    def render_with_priority(
+        logger: object, method: str, fields: structlog.typing.EventDict
+    ) -> str:
         level = fields["level"]
         return journald.with_priority(str(render(logger, method, fields)), level)
 
-    return marked
+    return render_with_priority

@@ -1,6 +1,6 @@
 """The latest events of this process's log, kept in memory for operators.
 
-`meshlb.monitoring.events` words and shows them.
+`meshlb.monitoring.events` turns them into sentences, and shows them.
 """
 
 import math
@@ -14,13 +14,16 @@ from typing import Any, Final, NamedTuple
 from meshlb.text.terminal import legible
 
 EVENTS_MAX: Final = 1_000
-"""The most events that are kept. Beyond it the oldest of the most frequent kind is forgotten, so
-that a flapping backend does not displace the only upgrade of the night."""
+"""The most events that are kept. Beyond it, the oldest event with the most frequent message is
+forgotten, so that a flapping backend does not displace the only upgrade of the night.
+"""
 
 FIELDS_MAX: Final = 12
 ITEMS_MAX: Final = 8
 CHARACTERS_MAX: Final = 400
-"""The most fields of an event, items of a list, and characters of a text; the log has the rest."""
+"""The most fields of an event, items of a list, and characters of a text that are kept. The rest is
+only in the log.
+"""
 
 LEVELS: Final = ("info", "warning", "error")
 
@@ -64,15 +67,17 @@ class RecentEvents:
 
     def __init__(self) -> None:
         self._by_kind: dict[str, deque[LoggedEvent]] = {}
+        """The events by their message, oldest first."""
         self.added = 0
+        """How many events were added since the start; it shows whether there are new ones."""
         self._lock = threading.RLock()  # A destructor may log while an event is added.
 
     def add(self, level: str, event: str, fields: Mapping[str, Any]) -> None:
         """Keep an event that has just happened, unless it is routine or only for debugging."""
         if level in LEVELS and event not in ROUTINE:
-            own = islice((name for name in fields if name not in _NOT_FIELDS), FIELDS_MAX)
-            kept = {_text(name): _plain(fields[name]) for name in own}
-            self._keep(LoggedEvent(time.time(), level, _text(event), kept))
+            field_names = islice((name for name in fields if name not in _NOT_FIELDS), FIELDS_MAX)
+            plain_fields = {_text(name): _plain(fields[name]) for name in field_names}
+            self._keep(LoggedEvent(time.time(), level, _text(event), plain_fields))
 
     def _keep(self, event: LoggedEvent) -> None:
         with self._lock:
@@ -80,9 +85,9 @@ class RecentEvents:
             self._by_kind.setdefault(event.event, deque()).append(event)
             kinds = list(self._by_kind.values())
             if sum(map(len, kinds)) > EVENTS_MAX:
-                frequent = max(kinds, key=len)
-                oldest = frequent.popleft()
-                if not frequent:
+                most_frequent = max(kinds, key=len)
+                oldest = most_frequent.popleft()
+                if not most_frequent:
                     del self._by_kind[oldest.event]
 
     def all(self) -> list[LoggedEvent]:
@@ -98,9 +103,9 @@ class RecentEvents:
             self._by_kind = {}
         return events
 
-    def inherit(self, earlier: Iterable[Sequence[Any]]) -> None:
-        """Add the events of the previous process, which may be of a release with more columns."""
-        inherited = [LoggedEvent(*each[: len(LoggedEvent._fields)]) for each in earlier]
+    def inherit(self, rows: Iterable[Sequence[Any]]) -> None:
+        """Add the events of the process before an upgrade; fields unknown here are dropped."""
+        inherited = [LoggedEvent(*row[: len(LoggedEvent._fields)]) for row in rows]
         with self._lock:
             for event in sorted([*inherited, *self.take()], key=lambda event: event.at):
                 self._keep(event)
@@ -111,6 +116,7 @@ recent: Final = RecentEvents()
 
 
 def _plain(value: object) -> object:
+    """Return `value` in a bounded form that JSON and msgpack can carry."""
     if value is None or isinstance(value, bool):
         return value
     if type(value) is int and value.bit_length() < 64:
@@ -122,11 +128,12 @@ def _plain(value: object) -> object:
     if isinstance(value, list | tuple | set | frozenset):
         if len(value) <= ITEMS_MAX:
             return [_text(item) for item in value]
-        shown = ITEMS_MAX - 1
+        shown = ITEMS_MAX - 1  # The last item says how many are left out.
         return [*map(_text, islice(value, shown)), f"and {len(value) - shown:,} more"]
     return _text(value)
 
 
 def _text(value: object) -> str:
+    """Return `value` as printable text of at most `CHARACTERS_MAX` characters."""
     text = legible(str(value)[: CHARACTERS_MAX + 1])
     return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 1] + "…"

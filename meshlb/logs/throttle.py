@@ -20,18 +20,29 @@ class LogThrottle:
     __slots__ = ("_interval_s", "_interval_s_max", "_kinds")
 
     def __init__(self, interval_s: float, *, interval_s_max: float = 0.0) -> None:
-        """With `interval_s_max`, the interval doubles up to that while an event keeps occurring."""
+        """Log each kind of event at most once in `interval_s`.
+
+        With `interval_s_max`, the interval doubles up to that limit while an event keeps occurring.
+        """
         self._interval_s = interval_s
         self._interval_s_max = max(interval_s, interval_s_max)
         self._kinds: dict[Hashable, tuple[float, int, float]] = {}
-        """When each kind may be logged again, its count since its last line, and its interval."""
+        """For each kind: when it may be logged again, its occurrences since its last line, and its
+        present interval.
+        """
 
     def due(self, now: float, kind: Hashable = None, times: int = 1) -> int:
-        """Count `times` occurrences. Return all those not logged yet, or 0 if it is too early."""
+        """Count `times` occurrences of an event, and decide whether to log it now.
+
+        Returns:
+            0 if it is too early for another line. Otherwise the number of occurrences that have not
+            been logged yet, including these.
+        """
         due_at, unlogged, interval_s = self._kinds.get(kind, (-math.inf, 0, 0.0))
         if now < due_at:
             self._kinds[kind] = due_at, unlogged + times, interval_s
             return 0
+
         keeps_occurring = now - due_at < self._interval_s_max
         longer_s = min(2 * interval_s, self._interval_s_max)
         interval_s = longer_s if keeps_occurring else self._interval_s

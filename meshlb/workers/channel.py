@@ -26,15 +26,17 @@ from meshlb.workers.messages import Message, decode, encode
 OUTBOX_BYTES_MAX: Final = 16 << 20
 """The limit for unsent messages; beyond it, the other end is considered stuck.
 
-The largest one does not count: settings with revocation lists may exceed this on their own.
+The largest message does not count, because settings that include certificate revocation lists may
+exceed the limit on their own.
 """
 
 FRAME_BYTES_MAX: Final = 256 << 10
 """Messages are batched up to this size; a larger one is sent in its own frame."""
 
 MESSAGE_BYTES_MAX: Final = 256 << 20
-"""The limit for a received frame, enough for settings with several large revocation lists; a larger
-one is an error of the other end."""
+"""The limit for a received frame, which is enough for settings with several large certificate
+revocation lists. A larger frame is an error of the other end.
+"""
 
 FDS_AT_A_TIME_MAX: Final = 250
 """The most descriptors in one system call (the kernel allows 253); a frame may have any number."""
@@ -45,21 +47,25 @@ _ANCILLARY_BYTES: Final = socket.CMSG_SPACE(FDS_AT_A_TIME_MAX * array.array("i")
 
 
 class Channel:
-    """One end of the connection, which owns the socket, and descriptors until they are taken."""
+    """One end of the connection. It owns the socket, and received descriptors until `take_fds`."""
 
     def __init__(self, sock: socket.socket, *, takes_fds: bool = False) -> None:
         """Take ownership of a connected stream socket.
 
         Args:
-            sock: one of a pair.
+            sock: one end of a socket pair.
             takes_fds: whether to accept descriptors; otherwise the kernel drops them.
         """
         sock.setblocking(False)
         self._sock = sock
         self._takes_fds = takes_fds
         self._queue: deque[tuple[bytes, list[int]]] = deque()
-        self._queued_bytes = self._largest_bytes = 0
+        """The encoded messages that are not in a frame yet, each with its descriptors."""
+        self._queued_bytes = 0
+        self._largest_bytes = 0
+        """The size of the largest message since the outbox was last empty."""
         self._sending = memoryview(b"")
+        """The unsent part of the current frame."""
         self._sending_fds: list[int] = []
         self._work = trio.Event()
         self._buffer = bytearray()
@@ -83,6 +89,7 @@ class Channel:
         encoded = encode(message)
         copies: list[int] = []
         try:
+            # If a `dup` fails, `copies` has those that succeeded before it.
             copies += map(os.dup, fds)
         except OSError:
             _close_all(copies)
@@ -104,12 +111,12 @@ class Channel:
             try:
                 while self._send_some():
                     await trio.lowlevel.wait_writable(self._sock)
-            except OSError:  # The kernel lacks memory.
+            except OSError:  # The kernel is short of memory; other errors are `WorkerGoneError`.
                 self._work.set()
                 await trio.sleep(NO_MEMORY_PAUSE_S)
 
     def flush(self) -> None:
-        """Send as much as the kernel accepts at once, as this process is about to end."""
+        """Send what the kernel accepts without waiting; for a process that is about to exit."""
         with contextlib.suppress(WorkerGoneError, OSError):
             self._send_some()
 
@@ -130,20 +137,25 @@ class Channel:
         return False
 
     def _send_once(self) -> int:
+        """Send a part of the current frame in one system call; return the number of bytes sent."""
         if not self._sending_fds:
             return self._sock.send(self._sending)
-        batch, rest = self._sending_fds[:FDS_AT_A_TIME_MAX], self._sending_fds[FDS_AT_A_TIME_MAX:]
-        # Each batch of descriptors needs a byte to accompany it.
-        sent = socket.send_fds(self._sock, [self._sending[:1] if rest else self._sending], batch)
-        _close_all(batch)
-        self._sending_fds = rest
+        fds = self._sending_fds[:FDS_AT_A_TIME_MAX]
+        remaining_fds = self._sending_fds[FDS_AT_A_TIME_MAX:]
+        # Each batch of descriptors needs a byte to accompany it, so save bytes for later batches.
+        sent = socket.send_fds(
+            self._sock, [self._sending[:1] if remaining_fds else self._sending], fds
+        )
+        _close_all(fds)
+        self._sending_fds = remaining_fds
         return sent
 
     def _next_frame(self) -> None:
-        """Build the next frame from queued messages; one with descriptors gets its own frame."""
+        """Build the next frame from queued messages; a message with descriptors is sent alone."""
         encoded, self._sending_fds = self._queue.popleft()
         batch = [encoded]
         size = len(encoded)
+        # Each item of the queue is (encoded message, descriptors).
         while self._queue and not self._sending_fds and not self._queue[0][1]:
             size += len(self._queue[0][0])
             if size > FRAME_BYTES_MAX:
@@ -185,19 +197,20 @@ class Channel:
         self._buffer += chunk
 
     def _frames(self) -> list[bytes]:
+        """Remove the complete frames from the receive buffer, and return their bodies."""
         frames: list[bytes] = []
-        start = 0
-        while len(self._buffer) - start >= _HEADER.size:
-            (size,) = _HEADER.unpack_from(self._buffer, start)
+        frame_start = 0
+        while len(self._buffer) - frame_start >= _HEADER.size:
+            (size,) = _HEADER.unpack_from(self._buffer, frame_start)
             if size > MESSAGE_BYTES_MAX:
                 raise WorkerError("the other process sent a frame that is too large")
-            begin = start + _HEADER.size
-            if len(self._buffer) < begin + size:
+            body_start = frame_start + _HEADER.size
+            if len(self._buffer) < body_start + size:
                 break
-            start = begin + size
-            frames.append(bytes(self._buffer[begin:start]))
-        if start:
-            del self._buffer[:start]
+            frame_start = body_start + size
+            frames.append(bytes(self._buffer[body_start:frame_start]))
+        if frame_start:
+            del self._buffer[:frame_start]
         return frames
 
     def take_fds(self, count: int) -> list[int]:
@@ -223,6 +236,7 @@ class Channel:
 
 
 def _fds_in(ancillary: Iterable[tuple[int, int, bytes]]) -> list[int]:
+    """Return the descriptors in the ancillary data that `recvmsg` has returned."""
     fds = array.array("i")
     for level, kind, payload in ancillary:
         if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:

@@ -1,6 +1,7 @@
-"""Applies the main process's control messages to a worker's data plane, or to its own.
+"""Applies the main process's control messages to a data plane, the proxying part of a process.
 
-So a node behaves the same with and without workers, for example when its secrets change.
+Workers use this module for the messages that they receive, and the main process for its own data
+plane. So a node behaves the same with and without workers, for example when its secrets change.
 """
 
 from collections.abc import Sequence
@@ -51,28 +52,28 @@ Notice = (
     | DateCookies
     | SampleMore
 )
-"""Messages that take effect at once."""
+"""The messages that take effect at once, and get no answer."""
 
 Command = FindLongRequests | DrainAddresses | CutAddresses | SendConnections
-"""Messages that take a while, and are answered."""
+"""The messages that take a while to carry out. A worker answers each with `Done`."""
 
 
 def apply(plane: DataPlane, notice: Notice) -> None:
     """Apply `notice` from now on.
 
     Raises:
-        ValueError: the counts from another process are malformed; nothing has changed.
+        ValueError: the rate-limit counts in an `Admitted` are malformed; nothing has changed.
     """
     match notice:
         case Secrets(cookie_secrets, key_secret):
             plane.use_secrets(cookie_secrets=cookie_secrets, key_secret=key_secret)
         case DateCookies(ahead_s):
             plane.date_cookies(ahead_s)
-        case Certificates(issued):
-            plane.use_issued(issued)
-        case ShareLimits(part, processes, owed_s, offset):
-            plane.round_offset = offset
-            plane.limits.share(part=part, processes=processes, owed_s=owed_s)
+        case Certificates(certificates):
+            plane.use_issued(certificates)
+        case ShareLimits(limit_fraction, processes, owed_s, round_robin_offset):
+            plane.round_offset = round_robin_offset
+            plane.limits.share(part=limit_fraction, processes=processes, owed_s=owed_s)
         case Admitted(payload, is_total):
             plane.limits.receive(payload, trio.current_time(), is_total=is_total)
         case CloseAfterResponse():
@@ -81,20 +82,25 @@ def apply(plane: DataPlane, notice: Notice) -> None:
             address_draining.keep_connections(plane)
         case CloseRooms(room_backends):
             plane.room_connections.close_rooms(room_backends)
-        case CloseSurplus(tunnels, kind):
-            plane.surplus.close(tunnels, ConnectionKind(kind))
-        case CloseTunnels((pool, name), upto, keys):
-            if pool in plane.pools and (backend := plane.pools[pool].backends.get(name)):
-                plane.backend_closing.close(backend, upto, frozenset(keys))
-        case EarlierConnections(listeners):
+        case CloseSurplus(tunnel_count, kind):
+            plane.surplus.close(tunnel_count, ConnectionKind(kind))
+        case CloseTunnels((pool_name, backend_name), drain_position, keys):
+            if pool_name in plane.pools and (
+                backend := plane.pools[pool_name].backends.get(backend_name)
+            ):
+                plane.backend_closing.close(backend, drain_position, frozenset(keys))
+        case EarlierConnections(connections_by_listener):
             for listener in plane.stream_listeners:
-                listener.context.gate.connections_earlier = listeners.get(listener.name, 0)
+                listener.context.gate.connections_earlier = connections_by_listener.get(
+                    listener.name, 0
+                )
+                # The fast path must not accept more clients before the limit is checked again.
                 listener.clients.accept_credit = 0
         case MergeNames(merges):
             plane.merge_names(merges=merges)
-        case SampleMore(pools):
-            for suspicious in filter(None, map(plane.pools.get, pools)):
-                suspicious.connector.meter.sample_more()
+        case SampleMore(pool_names):
+            for suspect_pool in filter(None, map(plane.pools.get, pool_names)):
+                suspect_pool.connector.meter.sample_more()
         case OverrideSplits(overrides):
             plane.override_splits(overrides)
         case _:
@@ -106,22 +112,21 @@ async def carry_out(plane: DataPlane, command: Command, channels: Sequence[FdCha
 
     Args:
         plane: the data plane of this process.
-        command: the command.
         channels: for `SendConnections`, sockets to the processes that receive the connections;
             closed at the end.
     """
     match command:
-        case FindLongRequests(hosts, so_long_s):
-            is_busy = await plane.clients.has_requests_for(so_long_s, hosts)
-            return "a long request is under way" if is_busy else ""
+        case FindLongRequests(hosts, duration_s):
+            has_long_request = await plane.clients.has_requests_for(duration_s, hosts)
+            return "a long request is under way" if has_long_request else ""
         case DrainAddresses(hosts, timeout_s):
             await address_draining.drain_addresses(plane, hosts, timeout_s=timeout_s)
         case CutAddresses(hosts, delivery_s):
             await address_draining.cut_addresses(plane, hosts, delivery_s=delivery_s)
-        case SendConnections(_, timeout_s, lingers):
+        case SendConnections(_, timeout_s, will_linger):
             try:
                 await handover.send_connections(
-                    plane, channels, timeout_s=timeout_s, lingers=lingers
+                    plane, channels, timeout_s=timeout_s, lingers=will_linger
                 )
             except HandOverError as error:
                 return str(error)

@@ -27,22 +27,30 @@ from meshlb.workers.messages import PART, BackendSeen, ConnectFailed, Message, S
 from meshlb.workers.worker_slot import WorkerSlot
 
 CAUGHT_UP_S_MAX: Final = 5.0
-"""How long to wait until all workers have applied new states: a worker without CPU time needs a
-while, and a stuck one is killed soon after."""
+"""How long to wait until all workers have applied new states. A worker that is starved of CPU time
+needs a while, and a stuck worker is killed soon after this time anyway.
+"""
 
 CAUGHT_UP_POLL_S: Final = 0.002
 
 
 class HealthFeed:
-    """Sends the states of the backends to the workers of one supervisor."""
+    """Sends the states of the backends to the workers of one supervisor.
+
+    Several methods take the names of the pools to which they apply; None stands for all pools.
+    """
 
     def __init__(self, slots: Sequence[WorkerSlot]) -> None:
-        """Store the supervisor's `slots`; a worker that starts later first gets `all()`."""
+        """Feed the workers in `slots`. A worker that starts later first gets a full snapshot."""
         self._slots = slots
         self._plane: DataPlane | None = None
         self._sent: dict[PoolName, set[BackendSeen]] = {}
+        """The states that the workers were sent last, by pool."""
         self._changed: set[PoolName] = set()
-        self._serial = self._awaited = 0
+        self._serial = 0
+        """The serial number of the latest update."""
+        self._awaited = 0
+        """The highest serial number that `caught_up` has waited for."""
         self._dirty = trio.Event()
 
     def follow(self, plane: DataPlane) -> None:
@@ -58,33 +66,37 @@ class HealthFeed:
         """Return the states of all backends."""
         return States(self._serial, tuple(self._states(None)))
 
-    def restart(self, among: Among = None) -> States:
-        """Return all states of the pools `among` (None: every pool), under a new serial."""
+    def restart(self, pool_names: Among = None) -> States:
+        """Return an update with all states of these pools, which the caller has to send."""
         self._serial += 1
-        self._take_sent(among)
-        return States(self._serial, self._record(among))
+        self._take_sent(pool_names)
+        return States(self._serial, self._record(pool_names))
 
     async def run(self) -> None:
         """Send changed states to the workers, until cancelled."""
         while True:
             await self._dirty.wait()
             self._dirty = trio.Event()
-            self._send_changes(())
+            self._send_changes(())  # Only the pools in `_changed`.
 
     def ask_for_receipts(self) -> None:
-        """Send an empty update, so that `caught_up` also waits for all messages sent before it."""
+        """Send an empty update, which the workers acknowledge like any other.
+
+        Messages are handled in order, so `caught_up` then also waits for all messages that were
+        sent before this update.
+        """
         self._serial += 1
         for slot in self._slots:
             slot.send(States(self._serial, ()))
 
-    async def caught_up(self, among: Among = None) -> list[WorkerSlot]:
+    async def caught_up(self, pool_names: Among = None) -> list[WorkerSlot]:
         """Wait until every worker has applied the present states, or for `CAUGHT_UP_S_MAX`.
 
         Returns:
             The workers that have not applied them in that time.
         """
         with Contained(PART) as sending:
-            self._send_changes(among)
+            self._send_changes(pool_names)
         if sending.has_failed:
             self._serial += 1  # Wait for the supervisor to send the states again.
         serial = self._serial
@@ -97,20 +109,21 @@ class HealthFeed:
         return self._lagging_workers(serial)
 
     def overdue(self) -> list[int]:
-        """Return the workers, by number, that still lack an update that `caught_up` waited for."""
+        """Return the numbers of the workers that still lack an update that was waited for."""
         return [slot.number for slot in self._lagging_workers(self._awaited)]
 
     def _lagging_workers(self, serial: int) -> list[WorkerSlot]:
+        """Return the ready workers that have not acknowledged the update numbered `serial`."""
         return [slot for slot in self._slots if slot.is_ready and slot.seen < serial]
 
-    def _states(self, among: Among) -> Iterator[BackendSeen]:
+    def _states(self, pool_names: Among) -> Iterator[BackendSeen]:
         assert self._plane is not None
-        for pool in pools_among(self._plane.pools, among):
+        for pool in pools_among(self._plane.pools, pool_names):
             for backend in pool.backends.values():
-                id_ = (pool.name, backend.name)
+                backend_id = (pool.name, backend.name)
                 endpoints = endpoint_states(backend)
                 yield BackendSeen(
-                    id_,
+                    backend_id,
                     backend.healthy,
                     backend.admin_state,
                     endpoints,
@@ -121,24 +134,24 @@ class HealthFeed:
                     backend.asks_for_drain,
                 )
 
-    def _take_sent(self, among: Among) -> set[BackendSeen]:
+    def _take_sent(self, pool_names: Among) -> set[BackendSeen]:
         """Forget and return the states that the workers have of these pools."""
-        names = list(self._sent) if among is None else among
-        return {seen for name in names for seen in self._sent.pop(name, ())}
+        names = list(self._sent) if pool_names is None else pool_names
+        return {state for name in names for state in self._sent.pop(name, ())}
 
-    def _record(self, among: Among) -> tuple[BackendSeen, ...]:
+    def _record(self, pool_names: Among) -> tuple[BackendSeen, ...]:
         """Return the present states of these pools, which the workers are about to get."""
-        states = tuple(self._states(among))
-        for seen in states:
-            self._sent.setdefault(seen.id[0], set()).add(seen)
+        states = tuple(self._states(pool_names))
+        for state in states:
+            self._sent.setdefault(state.id[0], set()).add(state)  # An id is (pool, backend name).
         return states
 
-    def _send_changes(self, among: Among) -> None:
-        """Send what has changed in these pools, and in those with a noticed change."""
-        among = None if among is None else self._changed.union(among)
+    def _send_changes(self, pool_names: Among) -> None:
+        """Send the states that have changed in these pools, and in the pools in `_changed`."""
+        pool_names = None if pool_names is None else self._changed.union(pool_names)
         self._changed = set()
-        sent = self._take_sent(among)
-        changed = tuple(seen for seen in self._record(among) if seen not in sent)
+        sent = self._take_sent(pool_names)
+        changed = tuple(state for state in self._record(pool_names) if state not in sent)
         if changed:
             self._serial += 1
             for slot in self._slots:
@@ -152,9 +165,9 @@ REPORT_EVERY_S: Final = 0.1
 class ReportedHealth:
     """A worker's `HealthSource`: it reports failures to the main process, which probes."""
 
-    def __init__(self, pools: Iterable[Pool], put: Callable[[Message], None]) -> None:
-        """Store the backends of `pools`; `put` sends a message to the main process."""
-        self._put = put
+    def __init__(self, pools: Iterable[Pool], send: Callable[[Message], None]) -> None:
+        """Watch the backends of `pools`; `send` sends a message to the main process."""
+        self._put = send
         self._pools: dict[Backend, PoolName] = {}
         self._reported_at: dict[Backend, float] = {}
         self.follow(pools)
@@ -171,8 +184,10 @@ class ReportedHealth:
         """Report a failure to the main process, which checks the backend at once, or pauses it."""
         now = trio.current_time()
         pool = self._pools.get(backend.configured_backend)
-        is_known = now < self._reported_at.get(backend, -math.inf) + REPORT_EVERY_S
-        if pool is None or (is_known and not backend.is_exhausting):
+        was_just_reported = now < self._reported_at.get(backend, -math.inf) + REPORT_EVERY_S
+        # `is_exhausting`: this failure has reached the threshold of the passive health check, so
+        # it is reported however recent the last report is.
+        if pool is None or (was_just_reported and not backend.is_exhausting):
             return
         self._reported_at[backend] = now
         try:
@@ -186,12 +201,17 @@ class ReportedHealth:
         await trio.lowlevel.checkpoint()
 
     def follow(self, pools: Iterable[Pool], among: Among = None) -> None:
-        """Use the backends of these pools from now on; see `HealthSource`."""
-        for backend in [b for b, name in self._pools.items() if among is None or name in among]:
+        """Watch the backends of `pools` in place of those of the pools `among` (None: all)."""
+        for backend in [
+            b for b, pool_name in self._pools.items() if among is None or pool_name in among
+        ]:
             del self._pools[backend]
         self._pools |= {b: pool.name for pool in pools for b in pool.backends.values()}
+        # Forget the reports about backends that are gone.
         self._reported_at = {
-            b: at for b, at in self._reported_at.items() if b.configured_backend in self._pools
+            b: reported_at
+            for b, reported_at in self._reported_at.items()
+            if b.configured_backend in self._pools
         }
 
 
@@ -205,7 +225,9 @@ log = structlog.get_logger()
 async def obey(
     commands: Mapping[WorkerSlot, tuple[Message, Sequence[int]]], *, timeout_s: float
 ) -> list[str]:
-    """Wait until every worker has carried out its command, or has ended.
+    """Send each worker its command, and wait until it has answered or ended.
+
+    A worker that takes too long is killed.
 
     Args:
         commands: the command for each slot, with its descriptors; empty slots are skipped.
@@ -214,17 +236,17 @@ async def obey(
     Returns:
         The errors that workers have reported.
     """
-    async with AsyncExitStack() as turns:
+    async with AsyncExitStack() as locks:
         for slot in commands:
-            await turns.enter_async_context(slot.turn)
-        asked = [slot for slot in commands if slot.channel is not None]
-        for slot in asked:
+            await locks.enter_async_context(slot.turn)
+        occupied_slots = [slot for slot in commands if slot.channel is not None]
+        for slot in occupied_slots:
             slot.send_command(*commands[slot])
         with own_time.move_on_after(timeout_s + GRACE_S):
-            for slot in asked:
+            for slot in occupied_slots:
                 await slot.obeyed.wait()
-        for slot in asked:
+        for slot in occupied_slots:
             if not slot.obeyed.is_set():
                 log.error("worker is stuck; killing it", worker=slot.number, pid=slot.pid)
                 slot.kill()
-        return [slot.fault for slot in asked if slot.fault]
+        return [slot.fault for slot in occupied_slots if slot.fault]

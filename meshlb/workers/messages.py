@@ -1,15 +1,14 @@
 """The messages between the main process and its workers, and their encoding.
 
 Both ends run the same version of the program, so there is no negotiation. But a worker reads
-untrusted input from clients: each field of its messages is checked for its type, and none is
+untrusted input from clients, so each field of its messages is checked for its type, and none is
 unpickled. Settings are pickled, and only go from the main process to its workers.
 
-A batch is a sequence of messages; a message is an array of its number and its fields.
+A batch is a sequence of messages; a message is a msgpack array of its type's number and its fields.
+The docstring of `worker` shows the order of the main messages.
 
-`worker` shows the order of the main messages. The
-*scoreboard* is memory that all these processes share. A *claim* asks the cluster to agree on a pin.
-A *room* is a session key that many clients share. An *earlier process* is left from before an
-upgrade, and still serves connections.
+The scoreboard is memory that all these processes share. A pin is an entry of the stick table, and a
+claim asks the cluster to agree on a pin. Table time is the stick table's clock.
 """
 
 from typing import Any, Final, NamedTuple, get_args
@@ -32,11 +31,15 @@ from meshlb.wire.topics import PayloadCodec, pack
 
 
 class Setup(NamedTuple):
-    """Everything that a worker needs. Descriptors: the scoreboard, then the listeners' sockets."""
+    """The first message to a worker, with everything that it needs to start.
+
+    Attached are the descriptor of the scoreboard, and then the listeners' sockets.
+    """
 
     number: int
     """The number of this worker, from 1; also its row on the scoreboard."""
     workers: int
+    """How many workers the node has."""
     settings: bytes
     """A pickle of the part of the configuration that a data plane needs, and of the files named in
     it."""
@@ -49,13 +52,18 @@ class Setup(NamedTuple):
     clock_ahead_s: float
     """How far the stick table's clock ("table time") is ahead of the monotonic clock."""
     is_strict: bool
+    """Whether the cluster has `mode = "strict"`, so that a session starts only with an agreed pin.
+    """
     cookie_secrets: tuple[bytes, ...]
+    """The secrets for encrypting cookies."""
     key_secret: bytes
+    """The secret for hashing session keys."""
     issued: IssuedCertificates
+    """The certificates that the cluster has obtained by ACME."""
 
 
 class ClaimResult(NamedTuple):
-    """The outcome of a claim."""
+    """The answer to the `Claim` with the same token."""
 
     token: int
     pin: Pin | None
@@ -64,7 +72,7 @@ class ClaimResult(NamedTuple):
 
 
 class BackendSeen(NamedTuple):
-    """The state of a backend at the main process."""
+    """The state of a backend as the main process knows it; the fields are those of `Backend`."""
 
     id: BackendId
     healthy: bool
@@ -72,13 +80,17 @@ class BackendSeen(NamedTuple):
     endpoints: tuple[EndpointState, ...]
     weight_override: int | None = None
     warmth: float = 1.0
+    """The fraction of its full share of new sessions that the backend gets during slow start."""
     cut_off_at: tuple[str, ...] = ()
+    """The backend's IP addresses to which all connections have to be closed."""
     drained_at: float = 0.0
+    """The wall-clock time at which an operator started to drain the backend; otherwise 0."""
     asks_for_drain: bool = False
+    """Whether the backend has answered its health check with the configured `drain_status`."""
 
 
 class States(NamedTuple):
-    """New states of some backends."""
+    """An update with the new states of some backends."""
 
     serial: int
     """The number that the worker returns in its `Applied`."""
@@ -86,9 +98,10 @@ class States(NamedTuple):
 
 
 class DateCookies(NamedTuple):
-    """How far the cluster's clock is ahead of table time."""
+    """A notice of the clock by which to timestamp cookies, which is the cluster's clock."""
 
     ahead_s: float
+    """How far the cluster's clock is ahead of the stick table's clock."""
 
 
 class Secrets(NamedTuple):
@@ -105,7 +118,7 @@ class Certificates(NamedTuple):
 
 
 class Open(NamedTuple):
-    """A command to accept clients."""
+    """A command to start accepting clients; the worker then answers `Accepting`."""
 
 
 class Drain(NamedTuple):
@@ -115,7 +128,7 @@ class Drain(NamedTuple):
 
 
 class FindLongRequests(NamedTuple):
-    """A query whether a request at these addresses has taken `so_long_s` or longer.
+    """A query whether a request to one of the local IP addresses `hosts` lasts `so_long_s` or more.
 
     The worker answers `Done`, with a non-empty `fault` if it has such a request.
     """
@@ -129,17 +142,18 @@ class CloseAfterResponse(NamedTuple):
 
 
 class DrainAddresses(NamedTuple):
-    """A command to disconnect the clients at these IP addresses; the worker then answers `Done`."""
+    """A command to drain the clients at these local IP addresses; the worker answers `Done`."""
 
     hosts: tuple[str, ...]
     timeout_s: float
 
 
 class CutAddresses(NamedTuple):
-    """A command to cut the clients at these IP addresses; the worker then answers `Done`."""
+    """A command to reset the connections at these local IP addresses; the worker answers `Done`."""
 
     hosts: tuple[str, ...]
     delivery_s: float
+    """How long clients get to receive unsent bytes first, which a reset would discard."""
 
 
 class CountLongLived(NamedTuple):
@@ -147,10 +161,12 @@ class CountLongLived(NamedTuple):
 
 
 class LastingClients(NamedTuple):
-    """The number of a worker's tunnels and long requests at each local IP address."""
+    """The worker's answer to `CountLongLived`."""
 
     number: int
+    """The `CommandNumber` of the query."""
     counts: dict[str, int]
+    """The number of the worker's tunnels and long requests, by local IP address."""
 
 
 class KeepConnections(NamedTuple):
@@ -158,15 +174,20 @@ class KeepConnections(NamedTuple):
 
 
 class CloseRooms(NamedTuple):
-    """A command to close the connections of shared session keys whose pins have moved."""
+    """A command to close the connections of rooms whose pins have moved to another backend.
+
+    A room is a session whose key many clients share, such as a document.
+    """
 
     places: tuple[RoomBackend, ...]
+    """Each room, with the backend at which its connections are to be closed."""
 
 
 class CloseSurplus(NamedTuple):
     """A command to close some tunnels, so that their clients spread over the nodes."""
 
     tunnels: int
+    """How many tunnels to close."""
     kind: str
     """The value of a `ConnectionKind`."""
 
@@ -176,30 +197,37 @@ class CloseTunnels(NamedTuple):
 
     backend: BackendId
     upto: int
-    """A tunnel is closed if its `position` is below this, or its session key is in `keys`."""
+    """How far the drain has got. Each session key maps to a position from 0 to 65,535.
+
+    A tunnel is closed if its position is below this, or if its session key is in `keys`.
+    """
     keys: tuple[SessionKey, ...] = ()
 
 
 class EarlierConnections(NamedTuple):
-    """The connections that earlier processes of the node still have, by listener."""
+    """A notice of how many connections are still open in processes from before an upgrade."""
 
     listeners: dict[str, int]
+    """The number of these connections, by the name of their listener."""
 
 
 class OverrideSplits(NamedTuple):
-    """The weights that operators have set, by the names of their splits."""
+    """A notice of the weights that operators have set for traffic splits, by the split's name."""
 
     overrides: dict[str, SplitOverride]
 
 
 class MergeNames(NamedTuple):
-    """Whether a room's name gives the same session key under all `shared` rules of a pool."""
+    """A notice of whether equal names under a pool's different `shared` rules are the same room.
+
+    If so, `/ws?pad=a` and `/p/a/txt`, for example, may give the same session key.
+    """
 
     merges: bool
 
 
 class SampleMore(NamedTuple):
-    """The pools whose sticky rules may be faulty; see `SessionMeter.sample_more`."""
+    """A command to sample more requests of these pools, whose sticky rules may be faulty."""
 
     pools: tuple[PoolName, ...]
 
@@ -218,27 +246,26 @@ class Pause(NamedTuple):
     """
 
     has_line: bool
-    """Whether a socket is attached, which is the worker's `control_channel` to that process."""
+    """Whether a socket to that process is attached, for the protocol of `control_channel`."""
 
 
 class SendConnections(NamedTuple):
     """A command to hand all connections to other processes in `timeout_s`, and answer `Done`."""
 
     lines: int
-    """The number of sockets that come with the message, each connected to one of these
-    processes."""
+    """The number of attached sockets, each of which is connected to one of these processes."""
     timeout_s: float
     lingers: bool = False
     """Whether `Linger` follows, so that connections which cannot move are left alone."""
 
 
 class Resume(NamedTuple):
-    """A command to continue after `Pause` with the remaining clients, as nobody took over."""
+    """A command to continue after `Pause` with the remaining clients, as the upgrade has failed."""
 
     directory: str
     """The directory of the main process's store."""
     clock_ahead_s: float
-    """How far table time is ahead of the monotonic clock."""
+    """How far the stick table's clock is ahead of the monotonic clock."""
 
 
 class ReceiveConnections(NamedTuple):
@@ -246,25 +273,26 @@ class ReceiveConnections(NamedTuple):
 
 
 class Reload(NamedTuple):
-    """Other settings to apply; the listeners' sockets are attached."""
+    """A command to apply new settings; the sockets of `listeners` are attached."""
 
     serial: int
+    """The number that the worker returns in its `Applied`."""
     settings: bytes
-    """A pickle as in `Setup`, or of a `SitesChange`."""
+    """A pickle as in `Setup`, or of a `SitesChange` if only Kubernetes routing has changed."""
     places: dict[BackendId, int]
     """The index of each backend on the scoreboard."""
     listeners: tuple[str, ...]
     backends: tuple[BackendSeen, ...]
-    """The states of all backends; with a `SitesChange`, these and `places` are for its pools."""
+    """The states of all backends. With a `SitesChange`, this and `places` cover only its pools."""
 
 
 class BackendsFound(NamedTuple):
-    """The new backends of a pool whose name resolves to other addresses."""
+    """The new backends of a pool, after service discovery has found other addresses for it."""
 
     serial: int
     pool: PoolName
     listed: bytes
-    """A pickle of the settings of all its backends."""
+    """A pickle of the settings of all backends of the pool."""
     places: dict[BackendId, int]
     """The index of each backend on the scoreboard."""
     backends: tuple[BackendSeen, ...]
@@ -280,18 +308,22 @@ class BackendIdentified(NamedTuple):
 
 
 class ShareLimits(NamedTuple):
-    """The `part` of each rate limit that a group of `processes` share by exchanging counts."""
+    """A notice of how the processes of the cluster share the rate limits by exchanging counts."""
 
     part: float
+    """The fraction of each limit that these processes may use together."""
     processes: int
+    """How many processes exchange counts."""
     owed_s: float = 0.0
-    """The requests that others have admitted but not reported, as seconds at each limit's rate."""
+    """The requests that others have admitted but not reported, as the time in which each limit's
+    rate would allow that many.
+    """
     place: int = 0
-    """The offset of this node's first process among them; see `DataPlane.round_offset`."""
+    """The index of this node's first process among them, at which its round-robin starts."""
 
 
 class ReportRooms(NamedTuple):
-    """A command to report all rooms again, as a report may have been lost."""
+    """A command to report the connections of all rooms again, as a `RoomReport` may be lost."""
 
 
 # From a worker -------------------------------------------------------------------------------
@@ -313,17 +345,19 @@ class Claim(NamedTuple):
 
 
 class CreateUnclaimed(NamedTuple):
-    """A request to store a pin of a new key that no other node can be claiming."""
+    """A request to store a pin without a claim, as no other node can be claiming its key."""
 
     proposal: Proposal
     epoch: int | None
+    """The epoch (version) of the pin in the client's cookie; None if the key is newly generated."""
 
 
 class Touch(NamedTuple):
-    """A report that a pin was used; without a backend, whichever pin the key has."""
+    """A report that a pin was used, which postpones its expiry."""
 
     key: SessionKey
     backend: BackendName
+    """The pin's backend; if empty, the report applies to whichever pin the key has."""
     epoch: int
     ttl_s: float
 
@@ -334,9 +368,9 @@ class ConnectFailed(NamedTuple):
     pool: PoolName
     backend: BackendName
     endpoint: str
-    """The IP address if the backend is a host name; otherwise empty."""
+    """The IP address that has failed, if the backend's address is a host name; otherwise empty."""
     failures: int
-    """The number of consecutive failures of this worker there."""
+    """How many times in a row this worker has failed at that backend or address."""
 
 
 class IdentifyBackend(NamedTuple):
@@ -349,25 +383,26 @@ class IdentifyBackend(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """The worker has applied the `States` or the `Reload` with this serial."""
+    """An acknowledgement of the `States`, `Reload` or `BackendsFound` with this serial number."""
 
     serial: int
 
 
 class CommandNumber(NamedTuple):
-    """The number of the next command, which its answer repeats.
+    """The number of the command that follows; it goes from the main process to a worker.
 
-    The main process may stop waiting for a command, and must not take the late answer for another
-    one's.
+    The worker's answer repeats the number. The main process may stop waiting for a command, and
+    must not mistake the late answer for the answer to another command.
     """
 
     number: int
 
 
 class Done(NamedTuple):
-    """The worker has carried out a command that is answered, such as `Pause`."""
+    """The worker's answer to a command that needs one, such as `Pause`."""
 
     number: int
+    """The `CommandNumber` of the command."""
     fault: str
     """The error message; empty if the command succeeded."""
 
@@ -376,9 +411,9 @@ class Admitted(NamedTuple):
     """The requests that a process has counted against rate limits; sent in both directions."""
 
     payload: Payload
-    """See `meshlb.core.load.rate_limits.Limits.news`."""
+    """The counts, as `meshlb.core.load.rate_limits.Limits` packs them."""
     is_total: bool = False
-    """See `meshlb.core.load.rate_limits.Limits.receive`."""
+    """Whether the counts are whole bucket levels instead of increments."""
 
 
 class CounterReport(NamedTuple):
@@ -386,6 +421,7 @@ class CounterReport(NamedTuple):
 
     counts: dict[str, Any]
     lag_s: float = 0.0
+    """The latest lag of the worker's event loop."""
     largest_lag_s: float = 0.0
 
 
@@ -404,7 +440,10 @@ class BugReport(NamedTuple):
 
 
 class SampleReport(NamedTuple):
-    """A sample of an exchange with a sticky pool; the main process judges those of all workers."""
+    """A sample of a request to a sticky pool, and of its response.
+
+    From the samples of all workers, the main process finds out whether the sticky rules work.
+    """
 
     sample: SessionSample
 
@@ -472,18 +511,22 @@ Essential = (
     | Ready
     | Accepting
 )
-"""The messages whose failure ends the worker. Otherwise it would serve with outdated access rules
-or secrets, or disagree with the main process about descriptors or about who accepts clients."""
+"""The messages whose handling must not fail: an exception ends the worker. Otherwise it would serve
+with outdated access rules or secrets, or disagree with the main process about descriptors or about
+who accepts clients.
+"""
 
 PART: Final = "messages of workers"
-"""The part under which the failure of any other message is reported. That makes the supervisor
-send all states again."""
+"""The name under which an exception in the handling of any other message is reported as a bug. Such
+a report makes the supervisor send all states again.
+"""
 
 News = Accepting | Admitted | ConnectFailed | IdentifyBackend | SampleReport | RoomReport
 """The messages that a `WorkerSlot` passes on to the supervisor."""
 
 _FORMS: Final = [PayloadCodec[Message](kind) for kind in get_args(Message)]
 _NUMBERS: Final = {kind: number for number, kind in enumerate(get_args(Message))}
+"""The number that identifies each type of message: its position in `Message`."""
 
 
 def encode(message: Message) -> bytes:

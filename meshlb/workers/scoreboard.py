@@ -3,21 +3,24 @@
 Each number is written by one process and read by all of them, at once, without a message or a lock;
 it is aligned and written as a whole. The numbers are
 
-- how often the main process has written its store, and whether the store can be written, so that a
-  worker knows when its cached records may be outdated; and how often pins have moved;
-- the reader table that the main process uses, see `meshlb.store.lock_file`;
+- how often the main process has written its store (the stick table on disk), and whether the store
+  can be written, so that a worker knows when its cached records may be outdated;
+- how often pins (entries of the stick table) have moved to another backend;
+- the LMDB reader table that the main process uses, see `meshlb.store.lock_file`;
 - the number of clients of each worker: the worker with the fewest accepts the next client, see
   `AcceptShare`;
 - the connections of each worker, and of the other nodes, to each backend: every process balances by
   their sum;
-- the memory and the disk that the buffered bodies of each worker take.
+- the memory and the disk space that the buffered bodies of each worker take.
 
 Only the numbers about the store depend on each other. The main process writes the store, then the
-count of writes, then the counts of moved pins by key, then their overall count; a worker reads them
+count of writes, then the counts of moved pins by key, then their overall count. A worker reads them
 in the opposite order. So it never caches an old pin under a new count, which would keep a session
-at its former backend. `meshlb.net.memory_order` enforces that order. `change_counters` itself has
-no barriers: a look-up begins with one, and a count that is too old only discards a cached routing
-decision early. All other numbers stand alone, or are read only after a message from their writer.
+at its former backend. `meshlb.net.memory_order` enforces that order with memory barriers.
+
+Reads of `change_counters` have no barrier of their own: a look-up begins with a barrier, and a
+count that is too old only discards a cached routing decision early. All other numbers are
+independent, or are read only after a message from their writer.
 """
 
 import mmap
@@ -35,6 +38,7 @@ from meshlb.net.memory_order import ordered
 from meshlb.proxy.buffers.memory_and_disk_limits import BufferUsage
 
 WORKERS_MAX: Final = 256
+"""The most workers for which the scoreboard has space."""
 BACKENDS_MAX: Final = 4_096
 """The number of backends with an index on the scoreboard; connections to others are counted by each
 worker separately."""
@@ -43,14 +47,21 @@ ELSEWHERE: Final = 0
 """The row for the connections of other nodes. Each worker has the row of its number, from 1; the
 main process, which serves datagrams, has the one after them."""
 
+# The layout of the scoreboard, in this order:
+#
+#   header            8-byte numbers, at the indices below
+#   connections       for each backend, one 4-byte cell for each row
+#   change counters   8 bytes each
+#   buffered bytes    8 bytes for each row, first in memory and then on disk
 _ROWS: Final = WORKERS_MAX + 2
 _HEADER_BYTES: Final = 4_096
 _CELL_BYTES: Final = 4
 _COUNTERS_AT: Final = _HEADER_BYTES + BACKENDS_MAX * _ROWS * _CELL_BYTES
 _BUFFERS_AT: Final = _COUNTERS_AT + 8 * CHANGE_COUNTERS
 _BOARD_BYTES: Final = _BUFFERS_AT + 8 * 2 * _ROWS
-"""Five megabytes of address space; pages that are never written take no memory."""
+"""The total size, five megabytes of address space; pages that are never written take no memory."""
 
+# The indices of the numbers in the header.
 _CHANGES: Final = 0
 _DEGRADED: Final = 1
 _CLIENTS: Final = 2
@@ -69,11 +80,12 @@ class Scoreboard:
         """Map the scoreboard behind `fd`, which the caller still owns."""
         self.fd = fd
         self._map = mmap.mmap(fd, _BOARD_BYTES)
-        whole = memoryview(self._map)
-        self._numbers = whole[:_HEADER_BYTES].cast("Q")
-        self._cells = whole[_HEADER_BYTES:_COUNTERS_AT].cast("i")
-        self._change_counters = whole[_COUNTERS_AT:_BUFFERS_AT].cast("Q")
-        self._buffers = whole[_BUFFERS_AT:].cast("Q")
+        memory = memoryview(self._map)
+        self._numbers = memory[:_HEADER_BYTES].cast("Q")
+        self._cells = memory[_HEADER_BYTES:_COUNTERS_AT].cast("i")
+        self._change_counters = memory[_COUNTERS_AT:_BUFFERS_AT].cast("Q")
+        self._buffers = memory[_BUFFERS_AT:].cast("Q")
+        # These two views access the same memory, but with memory barriers.
         self._ordered_numbers = ordered(self._numbers)
         self._ordered_counters = ordered(self._change_counters)
 
@@ -100,19 +112,24 @@ class Scoreboard:
         """Return how often the store was written."""
         return self._ordered_numbers[_CHANGES]
 
-    def note_write(self, committed: bool, change_counters: memoryview, moved: set[int]) -> None:
+    def note_write(
+        self, committed: bool, change_counters: memoryview, changed_indices: set[int]
+    ) -> None:
         """Publish a write to the store, or its failure, to the workers.
 
-        `change_counters` counts moved pins (see `Buckets`); `moved` has its changed indexes, and is
-        cleared.
+        Args:
+            committed: whether the write has succeeded.
+            change_counters: the store's counters of moved pins; the first is the overall count.
+            changed_indices: the indices of the counters that have changed; it is cleared here.
         """
         if committed:
             self._ordered_numbers[_CHANGES] += 1
         else:
             self._ordered_numbers[_DEGRADED] = 1
-        for index in moved:
+        for index in changed_indices:
             self._change_counters[index] = change_counters[index]
-        moved.clear()
+        changed_indices.clear()
+        # An overall count of 0 keeps workers from using cached routing decisions.
         self._ordered_counters[0] = 0 if self.is_degraded() else change_counters[0]
 
     @property
@@ -128,7 +145,7 @@ class Scoreboard:
         """Set whether some pins are only in the main process's memory."""
         self._ordered_numbers[_DEGRADED] = degraded
         if degraded:
-            self._ordered_counters[0] = 0
+            self._ordered_counters[0] = 0  # Workers stop using cached routing decisions.
 
     def readers(self) -> int:
         """Return the id of the LMDB reader table in use (`store.lock_file`); 0 if unknown."""
@@ -146,14 +163,15 @@ class Scoreboard:
 
     def least_clients(self, workers: int) -> int:
         """Return the number of clients of the worker that has the fewest."""
-        first = _CLIENTS + 1
+        first = _CLIENTS + 1  # Workers are numbered from 1.
         return min(self._numbers[first : first + workers])
 
     # Buffers -----------------------------------------------------------------------------
 
     def buffer_usage(self, *, worker: int, workers: int) -> BufferUsage:
         """Return a view of all workers' buffered bytes, which writes to the cells of `worker`."""
-        memory, disk = self._buffers[:_ROWS], self._buffers[_ROWS:]
+        memory = self._buffers[:_ROWS]
+        disk = self._buffers[_ROWS:]
         return BufferUsage(memory[: workers + 1], disk[: workers + 1], worker)
 
     # Connections -------------------------------------------------------------------------
@@ -177,7 +195,7 @@ class Scoreboard:
 
     def clear(self, worker: int, indices: Mapping[BackendId, int]) -> None:
         """Clear the clients, buffers and connections of a worker that has ended."""
-        self._buffers[worker] = self._buffers[_ROWS + worker] = 0
+        self._buffers[worker] = self._buffers[_ROWS + worker] = 0  # In memory, and on disk.
         self.set_clients(worker, VACANT)
         for index in indices.values():
             self._cells[index * _ROWS + worker] = 0
@@ -192,8 +210,8 @@ class SharedOccupancy:
         """Use the backend's cells from index `start` on; `own` is the cell of `worker`."""
         self._cells = cells
         self._start = start
-        self._here = start + 1
-        self._end = start + workers + 2
+        self._here = start + 1  # The first cell is that of the other nodes.
+        self._end = start + workers + 2  # The last cell is that of the main process.
         self.own = cells[start + worker : start + worker + 1]
         self.processes = workers
 
@@ -213,56 +231,64 @@ class SharedOccupancy:
 class BackendIndices:
     """Assigns each backend the index of its connection counts on the scoreboard.
 
-    A backend that is gone keeps its index: its last tunnels are counted there, and it may return.
-    Another backend gets the index only if no other is left and no process of this node is connected
-    there any more; so new names do not exhaust the indices over days.
+    A removed backend keeps its index, because its last tunnels are counted there, and it may
+    return. Another backend gets that index only if no unused index is left, and no process of this
+    node is connected to the removed backend any more. So new names do not exhaust the indices over
+    days.
     """
 
     def __init__(self, scoreboard: Scoreboard) -> None:
         self._scoreboard = scoreboard
         self.all: dict[BackendId, int] = {}
+        """The index of each backend, including the removed ones."""
         self._there: set[BackendId] = set()
         self._gone: dict[BackendId, None] = {}
+        """The removed backends that still have an index, as an ordered set: the oldest comes first.
+        """
 
     @property
     def present(self) -> dict[BackendId, int]:
-        """The indices of backends that are not gone."""
-        return {backend: at for backend, at in self.all.items() if backend not in self._gone}
+        """The indices of the backends that have not been removed."""
+        return {backend: index for backend, index in self.all.items() if backend not in self._gone}
 
     def of(self, pool: PoolName, backend: BackendName) -> int | None:
         """Return the index of a backend, a new one if needed; None if the scoreboard is full.
 
-        The index is not reused before `have` or `have_in` has marked the backend as gone.
+        The index is not reused before `have` or `have_in` has marked the backend as removed.
         """
-        wanted = pool, backend
-        self._gone.pop(wanted, None)
-        index = self.all.get(wanted)
+        backend_id = pool, backend
+        self._gone.pop(backend_id, None)
+        index = self.all.get(backend_id)
         if index is None:
             index = len(self.all)
             if index >= BACKENDS_MAX:
-                idle = (gone for gone in self._gone if self._scoreboard.is_idle(self.all[gone]))
-                former = next(idle, None)
-                if former is None:
+                # Reuse the index of a removed backend that has no connections left.
+                idle_removed = (
+                    removed for removed in self._gone if self._scoreboard.is_idle(self.all[removed])
+                )
+                evicted = next(idle_removed, None)
+                if evicted is None:
                     return None
-                del self._gone[former]
-                index = self.all.pop(former)
+                del self._gone[evicted]
+                index = self.all.pop(evicted)
                 self._scoreboard.set_elsewhere(index, 0)
-            self.all[wanted] = index
+            self.all[backend_id] = index
         return index
 
     def have(self, backends: Iterable[BackendId]) -> None:
         """Note that exactly these backends exist from now on."""
         self._there = set(backends)
-        gone = [backend for backend in [*self._gone, *self.all] if backend not in self._there]
-        self._gone = dict.fromkeys(gone)
+        # Backends that were removed before stay at the front.
+        removed = [backend for backend in [*self._gone, *self.all] if backend not in self._there]
+        self._gone = dict.fromkeys(removed)
 
     def have_in(self, pools: Collection[PoolName], backends: Iterable[BackendId]) -> None:
         """Note that exactly these backends exist in `pools` from now on."""
-        before = {backend for backend in self._there if backend[0] in pools}
-        now = set(backends)
-        self._there -= before
-        self._there |= now
-        self._gone.update(dict.fromkeys(before - now & self.all.keys()))
+        old_backends = {backend for backend in self._there if backend[0] in pools}
+        new_backends = set(backends)
+        self._there -= old_backends
+        self._there |= new_backends
+        self._gone.update(dict.fromkeys((old_backends - new_backends) & self.all.keys()))
 
 
 AHEAD_MAX: Final = 2
@@ -273,19 +299,21 @@ ASIDE_S: Final = 0.01
 """The length of that pause: enough for another worker to wake, yet short for a client."""
 
 IN_ANY_CASE_MAX: Final = 64
-"""The most clients accepted unconditionally after a pause; the allowance doubles up from one."""
+"""The most clients that a worker accepts after a pause regardless of its lead. That number begins
+at one, and doubles with each pause in which the other workers accept nobody.
+"""
 
 
 class AcceptShare:
-    """A worker's share of the new clients; implements `meshlb.proxy.listeners.acceptor.AcceptTurn`.
+    """Spreads new clients over the workers; implements `AcceptTurn` for one of them.
 
-    All workers accept on the same sockets, and the one that happens to run would take a whole burst
-    of clients before another one has woken. So a worker that has more clients than another one
-    steps aside for a moment. After that it accepts some clients in any case, and twice as many each
-    time that no other worker has accepted any: the others may be stuck, and no client should wait
-    for them.
+    All workers accept on the same sockets, and the worker that happens to run would take a whole
+    burst of clients before another has woken. So a worker that has more clients than another pauses
+    for a moment. After the pause it accepts some clients regardless of its lead, and twice as many
+    each time that no other worker has accepted any: the others may be stuck, and no client should
+    wait for them.
 
-    Each worker has a fixed share of the connections that a listener may have.
+    Each worker also has a fixed share of the connections that a listener may have.
     """
 
     def __init__(
@@ -306,8 +334,10 @@ class AcceptShare:
 
     def part_of(self, connections: int) -> int:
         """Return this worker's share of the connections that a listener may have."""
-        whole, rest = divmod(connections, self._workers)
-        return whole + (self._worker <= rest)
+        per_worker, remainder = divmod(connections, self._workers)
+        return per_worker + (
+            self._worker <= remainder
+        )  # The first workers get one of the remainder each.
 
     def show(self) -> int:
         """Write this worker's number of clients to the scoreboard, and return it."""
@@ -330,7 +360,7 @@ class AcceptShare:
         return True
 
     def later(self, resume: Callable[[], None]) -> None:
-        """Call `resume` when the others have had their chance."""
+        """Call `resume` after a pause in which the other workers can accept."""
         assert self.nursery is not None
         self.nursery.start_soon(keep_running, "listeners", self._wait, resume)
 

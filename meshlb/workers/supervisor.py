@@ -1,16 +1,17 @@
 """Starts the workers, replaces those that exit, and sends them settings and backend states.
 
-Each worker runs in a numbered *slot*. Its exit is noticed at once, because its socket closes. Its
-own clients lose their connections, but none is refused: the listening sockets stay open here and in
-the other workers. A worker that repeatedly ends soon after its start is replaced after a growing
-pause. A worker that sends nothing for too long is killed.
+Each worker runs in a numbered `WorkerSlot`. Its exit is noticed at once, because its socket closes.
+Its own clients lose their connections, but no client is refused: the listening sockets stay open
+here and in the other workers. A worker that repeatedly ends soon after its start is replaced after
+a growing delay. A worker that sends nothing for too long is killed.
 
-The data plane of the main process holds the sockets and runs the health checks. If there are
-workers, it accepts no TCP clients.
+The main process has its own data plane, which holds the sockets and runs the health checks. If
+there are workers, it accepts no TCP clients. It shares counters with them in the scoreboard, a
+piece of shared memory.
 
-The main process shares counters with its workers in the *scoreboard*. `run` starts `_keep_filled`
-for each slot, and `open` lets the workers accept clients. An upgrade calls `pause` and
-`send_connections`, and then `release` if workers keep some clients, or `resume` if it has failed.
+`run` starts `_keep_filled` for each slot, and `open` lets the workers accept clients. An upgrade
+calls `pause` and `send_connections`, and then `release` if workers keep some clients, or `resume`
+if the upgrade has failed.
 """
 
 import pickle
@@ -76,12 +77,14 @@ class Supervisor:
 
     Attributes:
         ready: set once every worker is set up, or has failed.
-        accepting: set once all of these accept clients.
-        role: the role of the main process's own data plane.
+        accepting: set once all workers that are set up accept clients.
+        role: which work the main process's own data plane does.
         size: the number of workers.
         slots: the workers, by number.
-        on_admitted: called with the requests that a worker has admitted, for other nodes.
-        known_admitted: returns the counts of admitted requests that a new worker needs.
+        on_admitted: called with the requests that a worker has counted against rate limits, so
+            that other nodes learn of them.
+        on_rooms: called with a worker's report of its connections in rooms (shared sessions).
+        known_admitted: returns the present rate-limit counts, which a new worker needs.
     """
 
     def __init__(
@@ -99,10 +102,10 @@ class Supervisor:
         Args:
             count: the number of workers; 0 if the main process's own data plane accepts the
                 clients.
-            store: the pins that workers read.
+            store: the stick table's entries (pins) on disk, which workers read directly.
             table: the stick table, which handles the workers' requests.
             table_now: reads the stick table's clock ("table time").
-            is_strict: whether sessions start only once they are agreed on.
+            is_strict: whether a session starts only once the cluster has agreed on its pin.
             standby: starts worker processes; the supervisor takes ownership.
         """
         self.size = count
@@ -115,29 +118,38 @@ class Supervisor:
         self._is_scoreboard_full = False
         self.slots = [WorkerSlot(n, on_news=self._receive_news) for n in range(1, count + 1)]
         self._health_feed = HealthFeed(self.slots)
+
+        # The latest message of each of these kinds, which workers that start later also get.
         self._shares = messages.ShareLimits(1.0, count)
         self._earlier = messages.EarlierConnections({})
         self._cookie_clock = messages.DateCookies(0.0)
         self._splits = messages.OverrideSplits({})
         self._names = messages.MergeNames(merges=True)
+
         self.on_admitted: Callable[[Payload], None] = lambda payload: None
         self.on_rooms: Callable[[WorkerSlot, RoomReport], None] = lambda slot, report: None
         self.known_admitted: Callable[[], Sequence[Payload]] = tuple
         self._ended = WorkerCounters()
+        """The sum of the counters of the workers that have ended."""
         self._plane: DataPlane | None = None
         self._contents: dict[Path, bytes] = {}
         """The contents of the files that the settings name, as sent to workers."""
         self._discovered: set[PoolName] = set()
-        """The pools whose backends have changed since their settings were sent."""
+        """The pools whose backends service discovery has changed since their settings were sent."""
         self._repeated_at = time.monotonic()  # When `_repair` last sent all states again.
-        self._is_reload_unfinished = self._is_reload_due = False
+        self._is_reload_unfinished = False
+        """Whether the last `reload` has raised before all workers were sent the settings."""
+        self._is_reload_due = False
+        """Whether `_repair` is to repeat that reload."""
         self._reload_fault: str | None = None
+        """The error of the last such attempt, so that the same error is logged only once."""
         self._nursery: trio.Nursery | None = None
         self._secrets = messages.Secrets((), b"")
         self._issued = messages.Certificates(NOTHING_ISSUED)
         self._is_open = False
         self._standby = standby
         self._leaving = trio.Event()
+        """Set by `drain` and `release`; from then on, workers are not replaced."""
         self._may_start = trio.Event()
         """Unset between `pause` and `resume`, when no worker may be started."""
         self._may_start.set()
@@ -151,17 +163,18 @@ class Supervisor:
         if not self.slots:
             return
         change_counters = store.buckets.change_counters
-        moved = store.buckets.moved
+        changed_indices = store.buckets.moved
         # Publish all counts of moved pins again: the scoreboard may have those of another store.
-        moved.update(range(1, len(change_counters)))
-        store.environment.on_write = lambda done: self._scoreboard.note_write(
-            done, change_counters, moved
+        changed_indices.update(range(1, len(change_counters)))
+        store.environment.on_write = lambda committed: self._scoreboard.note_write(
+            committed, change_counters, changed_indices
         )
         store.on_degraded = self._scoreboard.set_degraded
         store.on_degraded(store.degraded is not None)
         self._scoreboard.set_readers(store.environment.readers)
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
+        """Create a backend whose connections are counted on the scoreboard, if that has space."""
         index = self._indices.of(pool, settings.name)
         on_change = partial(self._health_feed.notice_change, pool)
         was_full = self._is_scoreboard_full
@@ -176,6 +189,7 @@ class Supervisor:
                     counted_together=BACKENDS_MAX,
                 )
             return Backend(settings, on_change=on_change)
+        # The main process counts its own connections in the row after those of the workers.
         occupancy = self._scoreboard.occupancy(index, worker=self.size + 1, workers=self.size)
         return Backend(settings, occupancy=occupancy, on_change=on_change)
 
@@ -203,17 +217,19 @@ class Supervisor:
             case messages.MergeNames():
                 self._names = message
             case messages.ShareLimits():
+                # The unreported requests are charged once, and not again when this is replayed.
                 self._shares = message._replace(owed_s=0.0)
         for slot in self.slots:
             with Contained(messages.PART) as sending:
                 slot.send(message)
             if sending.has_failed and isinstance(message, messages.Essential):
                 slot.kill()
+        # Make `caught_up` also wait until the workers have applied this message.
         if message is self._splits or message is self._secrets:
             self._health_feed.ask_for_receipts()
 
     async def obey(self, command: control.Command, *, timeout_s: float) -> list[str]:
-        """Make all workers carry out a command, wait for them, and return the errors."""
+        """Make all workers carry out a command, wait for them, and return their errors."""
         return await obey(dict.fromkeys(self.slots, (command, ())), timeout_s=timeout_s)
 
     async def count_long_lived(self, *, timeout_s: float) -> list[dict[str, int]]:
@@ -221,24 +237,25 @@ class Supervisor:
         await obey(dict.fromkeys(self.slots, (messages.CountLongLived(), ())), timeout_s=timeout_s)
         return [slot.long_lived_clients for slot in self.slots if slot.channel is not None]
 
-    def _receive_news(self, sender: WorkerSlot, news: messages.News) -> None:
-        match news:
+    def _receive_news(self, sender: WorkerSlot, message: messages.News) -> None:
+        match message:
             case messages.Accepting():
                 if all(slot.is_accepting for slot in self.slots if slot.is_ready):
                     self.accepting.set()
             case messages.Admitted():
-                self._relay_admitted(sender, news)
+                self._relay_admitted(sender, message)
             case messages.SampleReport(sample) if self._plane is not None:
                 self._plane.samples.append(sample)
             case RoomReport():
-                self.on_rooms(sender, news)
+                self.on_rooms(sender, message)
             case messages.ConnectFailed():
-                self._count_failure(news)
+                self._count_failure(message)
             case messages.IdentifyBackend():
                 assert self._nursery is not None
-                self._nursery.start_soon(keep_running, "workers", self._identify, sender, news)
+                self._nursery.start_soon(keep_running, "workers", self._identify, sender, message)
 
     def _relay_admitted(self, sender: WorkerSlot, report: messages.Admitted) -> None:
+        """Pass one worker's rate-limit counts on to `on_admitted`, and to the other workers."""
         try:
             self.on_admitted(report.payload)
         except ValueError as error:
@@ -249,12 +266,15 @@ class Supervisor:
 
     # Queries -----------------------------------------------------------------------------
 
-    async def caught_up(self, among: Among = None) -> list[WorkerSlot]:
-        """Wait a limited time for the workers to apply all states; return those that have not."""
-        return await self._health_feed.caught_up(among) if self.slots else []
+    async def caught_up(self, pool_names: Among = None) -> list[WorkerSlot]:
+        """Wait a limited time until the workers have applied the backend states of these pools.
+
+        None stands for all pools. Return the workers that have not done so in time.
+        """
+        return await self._health_feed.caught_up(pool_names) if self.slots else []
 
     def overdue(self) -> list[int]:
-        """Return the numbers of the workers for which `caught_up` has waited in vain."""
+        """Return the numbers of the workers that still lack an update that was waited for."""
         return self._health_feed.overdue()
 
     def counters(self) -> WorkerCounters:
@@ -264,10 +284,11 @@ class Supervisor:
     def ended_counters(self) -> WorkerCounters:
         """Return the sum of the counters of the workers that have ended so far."""
         if self._plane is not None:
+            # Drop the counts of whatever is no longer configured.
             self._plane.stats.forget_removed(self._ended.proxy)
         return total([self._ended])
 
-    # Life --------------------------------------------------------------------------------
+    # Start, reload and drain -------------------------------------------------------------
 
     @property
     def _running(self) -> DataPlane:
@@ -276,7 +297,10 @@ class Supervisor:
         return self._plane
 
     async def run(self, plane: DataPlane) -> None:
-        """Keep all slots filled until cancelled; `plane` is this process's, and already bound."""
+        """Keep a worker running in each slot until cancelled; return at once without slots.
+
+        `plane` is the main process's data plane, whose listeners are already bound.
+        """
         if not self.slots:
             self._scoreboard.close()
             self.ready.set()
@@ -303,7 +327,7 @@ class Supervisor:
         finally:
             self._store.environment.on_write = lambda committed: None
             self._store.on_degraded = lambda is_degraded: None
-            plane.stand_down()  # Its UDP flows are counted on the scoreboard.
+            plane.stand_down()  # Stop its UDP flows first: they are counted on the scoreboard.
             self._scoreboard.close()
             await self._standby.reap()
 
@@ -323,33 +347,43 @@ class Supervisor:
             return
         log.warning(
             "workers did not finish draining in time; killing them",
-            workers=[p.number for p in self.slots if p.pid],
+            workers=[slot.number for slot in self.slots if slot.pid],
         )
         for slot in self.slots:
             slot.kill()
 
     def reload(self, change: SitesChange | None = None) -> None:
-        """Apply the settings of the main process's data plane in all workers, or only this change.
+        """Send all workers the settings of the main process's data plane.
 
-        If this raises, some workers may have the change, so undo it or call `finish_reload`.
+        If this raises, only some workers may have the new settings. The caller then has to undo the
+        change, or call `finish_reload`.
+
+        Args:
+            change: a change of the Kubernetes routing, which is sent in place of all settings.
         """
         if not self.slots:
             return
         self._is_reload_unfinished = True
-        pools, (names, fds) = self._running.pools, self._sockets(change)
+        pools = self._running.pools
+        listener_names, fds = self._sockets(change)
         if change is None:
             settings = self._settings()
             self._contents = contents_of(settings)
-            packed = pickle.dumps((settings, self._contents))
+            pickled = pickle.dumps((settings, self._contents))
             self._indices.have(_backends(pools.values()))
             indices = self._indices.present
         else:
-            listed = {pool.name: pool.settings_now for pool in pools_among(pools, change.pools)}
-            packed = pickle.dumps(replace(change, pools={**change.pools, **listed}))
+            # Workers do no service discovery, so send the pools with their present backends.
+            pool_settings = {
+                pool.name: pool.settings_now for pool in pools_among(pools, change.pools)
+            }
+            pickled = pickle.dumps(replace(change, pools={**change.pools, **pool_settings}))
             indices = self._indices_in(change.pools)
+
         serial, states = self._health_feed.restart(None if change is None else change.pools)
-        for slot in self.slots:  # Also to those not ready yet: their setup had earlier settings.
-            slot.send(messages.Reload(serial, packed, indices, names, states), fds)
+        # This includes the workers that are not ready yet, whose `Setup` had the old settings.
+        for slot in self.slots:
+            slot.send(messages.Reload(serial, pickled, indices, listener_names, states), fds)
         self._discovered.difference_update(change.pools if change else tuple(self._discovered))
         self._is_reload_unfinished = self._is_reload_due = False
 
@@ -359,11 +393,17 @@ class Supervisor:
         self._reload_fault = None
 
     def _repair(self) -> float:
-        """Send again whatever a bug, here or in a worker, may have kept from the workers."""
+        """Send again whatever a bug, here or in a worker, may have kept from the workers.
+
+        This runs periodically, and returns the time until its next call.
+        """
         if self._leaving.is_set() or not self._may_start.is_set():
-            return TICK_S
+            return TICK_S  # The node is stopping, or is paused for an upgrade.
         now = time.monotonic()
-        if any(it.part == messages.PART and it.last_at >= self._repeated_at for it in bugs.all()):
+        has_new_message_bug = any(
+            bug.part == messages.PART and bug.last_at >= self._repeated_at for bug in bugs.all()
+        )
+        if has_new_message_bug:
             for pool in pools_among(self._running.pools, tuple(self._discovered)):
                 self.update_backends(pool)
             for message in (self._issued, self._health_feed.restart(), *self._notices()):
@@ -380,22 +420,22 @@ class Supervisor:
         return TICK_S
 
     def _notices(self) -> tuple[messages.Message, ...]:
-        """Return the notices in force that are not part of a worker's `Setup`."""
+        """Return the messages that a worker needs for its state, in addition to its `Setup`."""
         return self._shares, self._earlier, self._cookie_clock, self._splits, self._names
 
     def update_backends(self, pool: Pool) -> None:
-        """Send the backends to which the name of `pool` now resolves to all workers."""
+        """Send all workers the backends that service discovery has now found for `pool`."""
         if not self.slots:
             return
         self._discovered.add(pool.name)
         with Contained(messages.PART):
             serial, states = self._health_feed.restart({pool.name})
-            listed = pickle.dumps(pool.settings_now.backends)
+            pickled_backends = pickle.dumps(pool.settings_now.backends)
             indices = self._indices_in({pool.name})
-            self.send(messages.BackendsFound(serial, pool.name, listed, indices, states))
+            self.send(messages.BackendsFound(serial, pool.name, pickled_backends, indices, states))
 
     def _indices_in(self, pools: Collection[PoolName]) -> dict[BackendId, int]:
-        """Note which backends these pools have now, and return their indices."""
+        """Record which backends these pools have now, and return their scoreboard indices."""
         backends = list(_backends(pools_among(self._running.pools, pools)))
         indices = self._indices
         indices.have_in(pools, backends)
@@ -404,18 +444,22 @@ class Supervisor:
     # Handover to another process ---------------------------------------------------------
 
     async def pause(self, sockets: Sequence[socket]) -> None:
-        """Make all workers accept no clients; one that ends is not replaced before `resume`.
+        """Make all workers stop accepting; a worker that ends is not replaced before `resume`.
 
         Once this returns, the store and the table are not in use.
 
         Args:
-            sockets: for each worker a socket to the next process, or none at all; closed at the
-                end.
+            sockets: one socket to the next process for each worker, or an empty sequence. This
+                call closes them.
         """
         self._may_start = trio.Event()
+        # Each worker gets the socket at its own index; the slice is empty if there are no sockets.
         commands: dict[WorkerSlot, tuple[messages.Message, list[int]]] = {
-            slot: (messages.Pause(bool(sockets)), [sock.fileno() for sock in sockets[at : at + 1]])
-            for at, slot in enumerate(self.slots)
+            slot: (
+                messages.Pause(bool(sockets)),
+                [sock.fileno() for sock in sockets[index : index + 1]],
+            )
+            for index, slot in enumerate(self.slots)
         }
         try:
             await obey(commands, timeout_s=PAUSE_ANSWER_S_MAX)
@@ -456,9 +500,10 @@ class Supervisor:
         """Make all workers hand over their connections, and return the errors.
 
         Args:
-            sockets: lead to the processes that receive the connections; closed at the end.
+            sockets: the sockets to the processes that receive the connections. They are dealt out
+                to the workers round-robin, and this call closes them.
             timeout_s: how long exchanges may take to end.
-            lingers: whether `release` follows.
+            lingers: whether `release` follows, so that workers keep connections that cannot move.
         """
         commands: dict[WorkerSlot, tuple[messages.Message, list[int]]] = {}
         for index, slot in enumerate(self.slots):
@@ -485,39 +530,43 @@ class Supervisor:
     # One slot ----------------------------------------------------------------------------
 
     async def _keep_filled(self, slot: WorkerSlot) -> None:
-        """Run one worker after another in `slot`; `strikes` counts early exits in a row."""
-        strikes = 0
+        """Run one worker after another in `slot`, until the supervisor stops."""
+        early_exits = 0
         while await self._is_wanted():
-            began_at = trio.current_time()
-            how = "after an internal error"
+            started_at = trio.current_time()
+            exit_description = "after an internal error"  # This stays if `_run_worker` raises.
             with Contained("workers"):
-                how = await self._run_worker(slot)
+                exit_description = await self._run_worker(slot)
+
             slot.tried.set()
-            lived_s = trio.current_time() - began_at
+            lived_s = trio.current_time() - started_at
             with Contained("workers"):
                 self._scoreboard.clear(slot.number, self._indices.all)
                 self._ended.retire(slot.counters)
             slot.vacate()
-            self._standby.replace_soon()
+            self._standby.replace_soon()  # Later workers get another memory layout.
             if self._leaving.is_set():
                 break  # The store may already be closed.
-            if self._may_start.is_set():
+            if self._may_start.is_set():  # During an upgrade, the store is not in use.
+                # The worker may have died in an LMDB read transaction, which holds on to pages.
                 self._store.environment.free_readers()
-            strikes = 0 if lived_s >= LIVED_WELL_S else min(strikes + 1, STRIKES_MAX)
-            pause_s = _pause_s(strikes)
+
+            early_exits = 0 if lived_s >= LIVED_WELL_S else min(early_exits + 1, STRIKES_MAX)
+            delay_s = _pause_s(early_exits)
             log.error(
                 "worker exited; restarting it",
                 worker=slot.number,
-                how=how,
+                how=exit_description,
                 lived_s=round(lived_s, 3),
                 restarts=slot.restarts,
-                pause_s=pause_s,
+                pause_s=delay_s,
             )
-            with trio.move_on_after(pause_s):
+            with trio.move_on_after(delay_s):
                 await self._leaving.wait()
         slot.vacant.set()
 
     async def _is_wanted(self) -> bool:
+        """Wait while an upgrade has paused the workers; return False if the supervisor stops."""
         await self._may_start.wait()
         return not self._leaving.is_set()
 
@@ -526,7 +575,7 @@ class Supervisor:
         try:
             process = await self._standby.worker()
         except (WorkerError, OSError) as error:
-            slot.obeyed.set()
+            slot.obeyed.set()  # There is no worker whose answer anybody could wait for.
             return str(error)
         try:
             if await self._is_wanted():  # Starting it may have taken a while.
@@ -534,17 +583,18 @@ class Supervisor:
             else:
                 process.kill()
         finally:
-            how = await process.reap()
-        return how
+            exit_description = await process.reap()
+        return exit_description
 
     async def _set_up_and_run(self, slot: WorkerSlot, process: WorkerProcess) -> None:
-        names, fds = self._sockets()
+        """Send a new worker all that it needs, and then handle its messages until it ends."""
+        listener_names, fds = self._sockets()
         setup = messages.Setup(
             number=slot.number,
             workers=self.size,
             settings=pickle.dumps((self._settings(), self._contents)),
             places=self._indices.present,
-            listeners=names,
+            listeners=listener_names,
             directory=str(self._store.environment.directory),
             clock_ahead_s=self._clock_ahead_s(),
             is_strict=self._is_strict,
@@ -552,59 +602,71 @@ class Supervisor:
             key_secret=self._secrets.key_secret,
             issued=self._issued.issued,
         )
-        first: list[messages.Message] = [self._health_feed.all(), *self._notices()]
-        first += map(messages.Admitted, self.known_admitted())
+        initial_messages: list[messages.Message] = [self._health_feed.all(), *self._notices()]
+        initial_messages += map(messages.Admitted, self.known_admitted())
         if self._is_open:
-            first.append(messages.Open())
+            initial_messages.append(messages.Open())
         await slot.run(
             process,
             setup=(setup, [self._scoreboard.fd, *fds]),
-            first=first,
+            first=initial_messages,
             table=self._table,
             now=self._table_now,
         )
 
     @property
     def _streams(self) -> tuple[ListenerSettings, ...]:
-        """The listeners of workers; UDP stays in the main process, as a flow needs one process."""
-        return tuple(each for each in self._running.settings.listeners if each.protocol != "udp")
+        """The listeners that workers serve: all but UDP, since a flow must stay in one process."""
+        return tuple(
+            listener for listener in self._running.settings.listeners if listener.protocol != "udp"
+        )
 
     def _sockets(self, change: SitesChange | None = None) -> tuple[tuple[str, ...], list[int]]:
-        """Return the names of the workers' listeners, and the sockets of these.
+        """Return the names of the workers' listeners, and the descriptors of their sockets.
 
-        With a `change`, unchanged Gateway listeners are left out: there may be hundreds.
+        With a `change`, unchanged listeners of Kubernetes Gateways are left out: there may be
+        hundreds.
         """
-        held = self._running.sockets
-        sent = (e for e in self._streams if not (change and e.scope) or e.name in change.listeners)
-        names = tuple([each.name for each in sent if each.name in held])
-        return names, [held[name].fileno() for name in names]
+        sockets = self._running.sockets
+        # Only the listener of a Gateway has a `scope`.
+        to_send = (
+            listener
+            for listener in self._streams
+            if not (change and listener.scope) or listener.name in change.listeners
+        )
+        names = tuple([listener.name for listener in to_send if listener.name in sockets])
+        return names, [sockets[name].fileno() for name in names]
 
     def _settings(self) -> Settings:
+        """Return the part of the settings that a worker needs, with the discovered backends."""
         settings = self._running.settings
         pools = {name: pool.settings_now for name, pool in self._running.pools.items()}
-        needed: dict[str, Any] = {
+        sections: dict[str, Any] = {
             "node": settings.node,
             "admin": settings.admin,
             "listeners": self._streams,
         }
-        return Settings.model_construct(**needed).with_sites(settings.sites, pools)
+        return Settings.model_construct(**sections).with_sites(settings.sites, pools)
 
     def _count_failure(self, failed: messages.ConnectFailed) -> None:
         """Treat a connection failure at a worker like one of this process."""
-        known = self._running.pools.get(failed.pool)
-        backend = None if known is None else known.backends.get(failed.backend)
-        for each in [] if backend is None else probe_targets([backend]):
-            if not isinstance(each, Endpoint) or each.ip == failed.endpoint:
-                each.failures = failed.failures
-                self._running.backend_watch.health.report_failure(each)
+        pool = self._running.pools.get(failed.pool)
+        backend = None if pool is None else pool.backends.get(failed.backend)
+        # If the backend's address is a host name, each of its endpoints is a target of probes.
+        for target in [] if backend is None else probe_targets([backend]):
+            if not isinstance(target, Endpoint) or target.ip == failed.endpoint:
+                target.failures = failed.failures
+                self._running.backend_watch.health.report_failure(target)
 
     async def _identify(self, slot: WorkerSlot, asked: messages.IdentifyBackend) -> None:
-        """Tell a worker what happened to a backend that it does not know."""
+        """Tell a worker whether a backend exists that a pin names, but the worker does not know."""
         pool = self._running.pools.get(asked.pool)
         if pool is None:
             return
         found = pool.find(asked.backend, asked.made_at)
-        for _ in range(2):  # The first answer may be to an earlier query, about older pins.
+        # An `UnknownBackend` means that this process is still finding that out. Wait up to twice,
+        # because the first result may be that of an earlier query, about older pins.
+        for _ in range(2):
             if isinstance(found, UnknownBackend):
                 await found.decided.wait()
                 found = pool.find(asked.backend, asked.made_at)
@@ -612,10 +674,11 @@ class Supervisor:
         slot.send(messages.BackendIdentified(asked.pool, asked.backend, gone_before))
 
     def _clock_ahead_s(self) -> float:
-        """Return how far table time is ahead of the clock that all processes share."""
+        """Return how far the stick table's clock is ahead of the clock that all processes share."""
         return self._table_now() - time.perf_counter()
 
     def _count_silence(self) -> float:
+        """Kill the workers that have been silent for too long; return the time to the next call."""
         for slot in self.slots:
             slot.tick()
         return TICK_S
@@ -625,6 +688,6 @@ def _backends(pools: Iterable[Pool]) -> Iterator[BackendId]:
     return ((pool.name, name) for pool in pools for name in pool.backends)
 
 
-def _pause_s(strikes: int) -> float:
-    """Return the restart delay after `strikes` early exits in a row; none after the first."""
-    return 0.0 if strikes < 2 else min(PAUSE_S_MIN * 2.0 ** (strikes - 2), PAUSE_S_MAX)
+def _pause_s(early_exits: int) -> float:
+    """Return the restart delay after this many early exits in a row; 0 after the first."""
+    return 0.0 if early_exits < 2 else min(PAUSE_S_MIN * 2.0 ** (early_exits - 2), PAUSE_S_MAX)

@@ -1,17 +1,18 @@
 """The stick table of a worker: reads the store directly, and asks the main process for the rest.
 
-A known session costs only a read. For a new one, the worker sends the main process a *claim*: a
-request to agree on the pin with the cluster. Implements `meshlb.core.affinity.table.StickTable`.
+A pin is the table's entry for a session. A known session costs only a read of its pin. For a new
+session, the worker sends the main process a claim: a request to agree on the pin with the cluster.
+Implements `meshlb.core.affinity.table.StickTable`.
 
-Why this table is as accurate as the main process's own:
+This table is as accurate as the main process's own, for these reasons:
 
-- The main process commits before it answers. So a pin that one worker was told of is in the store
+- The main process commits before it answers. So a pin that one worker has received is in the store
   by then, and the next look-up of every worker finds it.
-- A pin that the main process uses for routing but does not store, a local pin, ends here by the
-  same rule as there (`core.pins.local_pins`), and after `LOCAL_PIN_S` at the latest.
-- While the main process cannot write its store, it is asked about every key.
-- Pins beyond the disk's quota (`core.pins.quota`) cannot be read here. A claim fetches one, and
-  `touch_unseen` keeps it alive.
+- The main process may route by a pin that it does not store (`core.pins.local_pins`). Such a local
+  pin ends here by the same rule as there, and after `LOCAL_PIN_S` at the latest.
+- While the main process cannot write its store, the worker asks it about every key.
+- Pins beyond the disk's quota (`core.pins.quota`) are only in the main process's memory. A claim
+  fetches such a pin, and `touch_unseen` keeps it from expiring.
 - A worker's own new pins are in its clients' cookies before they are in the store.
 """
 
@@ -40,14 +41,17 @@ CLAIMS_WAITING_MAX: Final = 65_536
 """The number of claims that may be unanswered; one more is refused, and its client gets 503."""
 
 TOUCHED_KEYS_MAX: Final = 16_384
-"""The most keys remembered as just touched; one more clears them, so touches may be repeated."""
+"""The most keys that are remembered as just touched (reported as used). One more clears them all,
+so some touches may be repeated.
+"""
 
 TOUCH_AGAIN_S: Final = 1.0
 """The minimum time between two touches of a key; by then the first is in the store."""
 
 UNSENT_BYTES_MAX: Final = 256 << 10
 """While this many bytes are queued for the main process, only claims are sent. Other messages would
-arrive late and delay the claims, and they may be lost: see `WorkerTable._send`."""
+arrive late and delay the claims, and it is safe to drop them: see `WorkerTable._send`.
+"""
 
 OnDone = Callable[[Pin | NoQuorumError], None]
 
@@ -75,8 +79,8 @@ class WorkerTable:
             waiting_bytes: returns the size of the unsent messages.
             now: reads the stick table's clock.
             is_degraded: returns whether the main process cannot write its store.
-            change_counters: see `StickTable`.
-            is_strict: see `StickTable`.
+            change_counters: the counters of moved pins, which invalidate cached routing decisions.
+            is_strict: whether a session starts only once the cluster has agreed on its pin.
             counters: counts refused claims and dropped messages.
         """
         self._read = read
@@ -87,22 +91,24 @@ class WorkerTable:
         self._counters = counters
         self._tokens = itertools.count()
         self._waiting: dict[int, tuple[SessionKey, OnDone]] = {}
+        """The key and the callback of each unanswered claim, by its token."""
         self._local_pins = LocalPins()
         self._touched: BriefCache[SessionKey, float] = BriefCache()
+        """The earliest time of the next touch, for each key that was just touched."""
         self.change_counters = change_counters
         self.is_strict = is_strict
 
     def look_up(self, key: SessionKey, now: float) -> Pin | None:
         """Return the pin of `key` that is live at `now`, without asking the main process."""
         if self._is_degraded():
-            return None
+            return None  # The store may be outdated, so the main process has to be asked.
         pin = self._read(key)
         if self._local_pins and (local := self._local_pins.find(key, pin, now)) is not None:
             return local
         if pin is None or not pin.is_live(now):
             return None
         if self.is_strict and pin.rank is Rank.PROVISIONAL:
-            return None
+            return None  # A single node has made this pin, without agreement.
         return pin
 
     def claim_soon(self, proposal: Proposal, on_done: OnDone) -> None:
@@ -122,12 +128,12 @@ class WorkerTable:
 
     async def claim(self, proposal: Proposal) -> Pin:
         """Claim a pin from a task; see `claim_soon`."""
-        return await answer_of(lambda take: self.claim_soon(proposal, take))
+        return await answer_of(lambda on_done: self.claim_soon(proposal, on_done))
 
     def receive_answer(self, answer: ClaimResult) -> None:
         """Handle the main process's answer to a claim."""
         if answer.token not in self._waiting:
-            return  # The main process has refused the claim before, after an internal error.
+            return  # The main process has already refused this claim, after an internal error.
         key, on_done = self._waiting.pop(answer.token)
         try:
             if answer.pin is None:
@@ -135,13 +141,13 @@ class WorkerTable:
             else:
                 try:
                     self._note_local_pin(key, answer.pin)
-                finally:  # The client has its answer, even if the store cannot be read.
+                finally:  # The client gets its answer, even if the store cannot be read.
                     on_done(answer.pin)
         except Exception:
-            abort_callback_owner(on_done)
+            abort_callback_owner(on_done)  # Report the bug, and close only this client.
 
     def _note_local_pin(self, key: SessionKey, pin: Pin) -> None:
-        """Keep a pin that the main process does not store, to avoid asking with each request."""
+        """Cache `pin` if it is not in the store, so that not every request has to claim it."""
         if self._is_degraded():
             return
         stored = self._read(key)
@@ -152,11 +158,12 @@ class WorkerTable:
         """Pin a key that nobody else can be claiming; the main process stores the pin."""
         assert epoch is not None or not self.is_strict
         now = self._now()
-        known = self._read(proposal.key)
-        if known is not None and known.has_reached(epoch or 0, now):
-            return known
+        stored = self._read(proposal.key)
+        if stored is not None and stored.has_reached(epoch or 0, now):
+            return stored  # The store already has a record of the same or a later epoch (version).
         self._send(CreateUnclaimed(proposal, epoch))
-        # The main process decides who made the pin and its rank; here it is only used for routing.
+        # The main process sets the real pin's rank (who has agreed on it), stamp and claimer. This
+        # stand-in is only used for routing.
         return new_pin(
             proposal,
             epoch=epoch or 0,
@@ -169,6 +176,7 @@ class WorkerTable:
     def touch(self, key: SessionKey, pin: Pin, ttl_s: float) -> None:
         """Tell the main process that `pin` was used; repeats within `TOUCH_AGAIN_S` are skipped."""
         now = self._now()
+        # `touched` returns None if the pin's expiry would move too little to be worth a write.
         if touched(pin, ttl_s, now) is None or now < self._touched.get(key, 0.0):
             return
         self._touched.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
@@ -178,11 +186,12 @@ class WorkerTable:
         """Ask the main process to renew this session's pins, which this worker cannot read."""
         if (now := self._now()) >= self._touched.get(key, 0.0):
             self._touched.keep(key, now + TOUCH_AGAIN_S, TOUCHED_KEYS_MAX)
-            for each in (key, endpoint_key(key)):
-                self._send(Touch(each, NO_BACKEND, 0, ttl_s))
+            # A session has a second pin if its backend has several addresses.
+            for pin_key in (key, endpoint_key(key)):
+                self._send(Touch(pin_key, NO_BACKEND, 0, ttl_s))
 
     def _send(self, message: Message) -> None:
-        """Send a message that may be lost, because its content is repeated later.
+        """Send a message, or drop it if the channel is congested; its content is repeated later.
 
         The client's next request brings the pin's cookie again, or touches the pin again.
         """

@@ -1,7 +1,10 @@
-"""The main process's end of a worker's stick table: carries out its claims, pins and uses.
+"""The main process's end of a worker's stick table: handles the worker's writes to the table.
 
-Every message is checked. Nothing of a malformed one is used, and its worker is killed. A pin is
-committed before the worker is told of it, see `meshlb.cluster.member_loop`.
+A pin is an entry of the table. A worker can claim a pin (have the cluster agree on it), create a
+pin without a claim, and touch a pin (postpone its expiry).
+
+Every message is checked. Nothing of a malformed message is used, and its worker is killed. A pin is
+committed to the store before the worker learns of it; see `meshlb.cluster.member_loop`.
 """
 
 from collections.abc import Callable
@@ -14,7 +17,7 @@ from meshlb.workers.messages import Claim, ClaimResult, CreateUnclaimed, Touch
 
 
 class TableServer:
-    """The stick table for one worker. Claims can outlive the worker: call `close` when it ends."""
+    """Serves the stick table to one worker. Claims can outlive it, so call `close` when it ends."""
 
     def __init__(
         self, table: StickTable, now: Callable[[], float], answer: Callable[[ClaimResult], None]
@@ -54,21 +57,25 @@ class TableServer:
             return
         match message:
             case Claim(token, proposal):
-                asked = self._table
-                asked.claim_soon(_checked(proposal), partial(self._claimed, asked, token))
+                table = self._table
+                table.claim_soon(_checked(proposal), partial(self._claimed, table, token))
             case CreateUnclaimed(proposal, epoch):
                 _check(epoch or 0)
+                # Without an epoch the key is newly generated, and in strict mode such a key needs a
+                # claim.
                 if epoch is not None or not self._table.is_strict:
                     self._table.create_unclaimed(_checked(proposal), epoch=epoch)
             case Touch(key, backend, epoch, ttl_s):
                 _check(epoch, ttl_s)
                 pin = self._table.look_up(key, self._now())
+                # A touch that names no backend applies to whichever pin the key has.
                 if pin is not None and (
                     not backend or (pin.backend, pin.epoch) == (backend, epoch)
                 ):
                     self._table.touch(key, pin, ttl_s)
 
     def _claimed(self, asked: StickTable, token: int, outcome: Pin | NoQuorumError) -> None:
+        """Send the worker the outcome of its claim, unless that table is no longer in use."""
         if not self._is_open or asked is not self._table:
             return
         if isinstance(outcome, NoQuorumError):
@@ -79,7 +86,9 @@ class TableServer:
 
 def _check(epoch: int, *lifetimes_s: float) -> None:
     """Raise `WorkerError` if the epoch or a lifetime does not fit into a stored pin."""
-    if epoch > EPOCH_MAX or not all(0 <= each <= LIFETIME_S_MAX for each in lifetimes_s):
+    if epoch > EPOCH_MAX or not all(
+        0 <= lifetime_s <= LIFETIME_S_MAX for lifetime_s in lifetimes_s
+    ):
         raise WorkerError("the epoch or lifetime of a pin is out of range")
 
 

@@ -3,21 +3,23 @@
 The main process sends these messages; the worker's answers are indented:
 
     Setup         opens the store, and builds the data plane with the main process's sockets
-      Ready       the worker waits: the table may not be in sync yet
+      Ready       the worker waits, as the stick table may not be in sync with the cluster yet
     Open          accepts clients
       Accepting
-    Pause         accepts no clients, and asks the node's next process in place of the store
+    Pause         an upgrade begins: accepts no clients, and sends its stick-table queries to the
+                  node's next process instead of reading the store
       Done
-    SendConnections   to workers of another process, see `meshlb.proxy.upgrade.handover`
+    SendConnections
+                  hands its clients to that process or its workers, see `proxy.upgrade.handover`
       Done
-    Resume        no other process has taken over: the worker continues
-    Linger        another one has: the worker keeps its last clients, see `upgrade.earlier_process`
+    Resume        the upgrade has failed: the worker continues
+    Linger        it has succeeded: the worker keeps its last clients, see `upgrade.earlier_process`
     Drain         disconnects its clients and ends
     end of file   the main process is gone, and the worker ends at once
 
-Health, admin states, settings and secrets come from the main process. Claims, failed connections
-and counters go to the main process. Only the main process handles signals, as a terminal sends them
-to all processes.
+Backend states, settings and secrets come from the main process. Claims (requests to agree on a
+stick-table entry), failed connections and counters go to the main process. Only the main process
+handles signals, as a terminal sends them to all processes.
 """
 
 import os
@@ -67,15 +69,17 @@ from meshlb.workers.upgrade.earlier_process import EarlierProcess, pause
 from meshlb.workers.worker_process import end_with_parent
 
 REPORT_EVERY_S: Final = 0.1
-"""How often counters are sent to the main process; connections to backends are always exact, see
-`scoreboard`."""
+"""How often changed counters are sent to the main process. Balancing does not depend on this: the
+connections to backends are counted in shared memory; see `scoreboard`.
+"""
 
 REPORT_ANYWAY_S: Final = 1.0
 """How often a worker without new counters sends them anyway, to show that it is alive."""
 
 ACCEPTS_PER_EVENT_MAX: Final = 1
-"""The number of clients that a worker accepts before it compares itself with the others again; the
-rest are for other workers."""
+"""The number of clients that a worker accepts before it compares its load with that of the other
+workers again.
+"""
 
 log = structlog.get_logger()
 
@@ -84,30 +88,31 @@ async def serve(sock: socket.socket) -> None:
     """Run a worker for the main process behind `sock`, until told to end or disconnected."""
     use_own_threads()
     channel = Channel(sock, takes_fds=True)
-    attached = trio.CancelScope()
+    # Cancelling this closes the channel, while the worker keeps running.
+    channel_scope = trio.CancelScope()
 
     async def send_all() -> None:
-        with attached:
+        with channel_scope:
             await channel.send_all()
         channel.close()
 
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(send_all)
-            setup, *early = await channel.receive()
+            setup, *early_messages = await channel.receive()
             if not isinstance(setup, messages.Setup):
                 raise WorkerError("expected Setup as the first message to a worker")
             structlog.contextvars.bind_contextvars(worker=setup.number)
             worker = Worker(channel, setup)
             try:
-                await worker.run(early, detach=attached.cancel)
+                await worker.run(early_messages, detach=channel_scope.cancel)
             finally:
                 worker.close()
             nursery.cancel_scope.cancel()
     except* WorkerGoneError:
         pass  # The main process has ended, and has logged the reason.
     except* (WorkerError, OSError):
-        raise
+        raise  # These are not bugs, so the next clause must not report them.
     except* Exception:
         report_bug("workers", "internal error in a worker; it exits")
         channel.put(messages.BugReport(tuple(bugs.take())))
@@ -118,10 +123,10 @@ async def serve(sock: socket.socket) -> None:
 
 
 class Worker:
-    """The worker of this process."""
+    """The state of a worker process: its data plane, and its connection to the main process."""
 
     def __init__(self, channel: Channel, setup: messages.Setup) -> None:
-        """Build everything; `run` starts to serve."""
+        """Build the data plane from `setup`; `run` starts to serve."""
         scoreboard_fd, *fds = channel.take_fds(1 + len(setup.listeners))
         self._channel = channel
         self._setup = setup
@@ -157,7 +162,8 @@ class Worker:
                 probing=lambda pools: ReportedHealth(pools, channel.put),
                 make_backend=self._make_backend,
                 bind=self._bind,
-                number=setup.number - 1,
+                number=setup.number - 1,  # Workers are numbered from 1, but this counts from 0.
+                # The main process validates the settings, and resolves the backends' names.
                 is_first=False,
                 resolves=False,
                 identify=self._identify,
@@ -167,13 +173,18 @@ class Worker:
         self._counters.proxy = self._plane.stats.counters
         self._may_listen = trio.Event()
         self._earlier: EarlierProcess | None = None
+        """The reporter to the node's next process, from the latest `Pause`."""
         self._lingers = False
+        """Whether the worker has detached from the main process, to finish its connections after an
+        upgrade.
+        """
         self._command_number = 0
         self._is_to_open = False
-        """True from `Open` until all waiting messages are read, when accepting begins."""
+        """Whether `Open` has arrived, but accepting has not begun yet."""
 
     def _open_table(self, directory: str, clock_ahead_s: float) -> WorkerTable:
         """Return a stick table that reads the store, and sends writes to the main process."""
+        # All processes share `perf_counter`, but trio's clock has a different offset in each.
         self._ahead_s = clock_ahead_s + time.perf_counter() - trio.current_time()
         self._reader = self._open_reader(Path(directory))
         return WorkerTable(
@@ -181,6 +192,7 @@ class Worker:
             self._channel.put,
             waiting_bytes=lambda: self._channel.outbox_bytes,
             now=self._now,
+            # Without a reader, the store counts as degraded, so that the main process is asked.
             is_degraded=self._scoreboard.is_degraded if self._reader is not None else lambda: True,
             change_counters=self._scoreboard.change_counters,
             is_strict=self._setup.is_strict,
@@ -188,11 +200,11 @@ class Worker:
         )
 
     def _open_reader(self, directory: Path) -> PinReader | None:
-        """Open the store for reading; None if that fails, so that the main process is asked."""
-        changes = self._scoreboard.changes
-        readers = self._scoreboard.readers()
+        """Open the store for reading; None if that fails."""
+        write_count = self._scoreboard.changes
+        reader_table = self._scoreboard.readers()
         try:
-            return PinReader(directory, changes=changes, readers=readers)
+            return PinReader(directory, changes=write_count, readers=reader_table)
         except StoreError as error:
             log.error(
                 "worker cannot read the stick table directly; it asks the main process for each"
@@ -214,16 +226,19 @@ class Worker:
             sock.close()
 
     def _clients(self) -> int:
-        return sum(len(each.clients) for each in self._plane.listeners) + len(self._plane.tunnels)
+        return sum(len(listener.clients) for listener in self._plane.listeners) + len(
+            self._plane.tunnels
+        )
 
     def _take_given(self) -> dict[str, socket.socket]:
-        given = self._given
+        sockets = self._given
         self._given = {}
-        return given
+        return sockets
 
     def _bind(
         self, listener: ListenerSettings, may_be_absent: bool, shares_port: bool
     ) -> socket.socket:
+        """Return the socket that the main process has bound for `listener`; a worker binds none."""
         sock = self._given.pop(listener.name, None)
         if sock is None:
             raise ListenError(f"the main process passed no socket for {listener.bind}")
@@ -231,7 +246,7 @@ class Worker:
 
     def _make_backend(self, pool: PoolName, settings: BackendSettings) -> Backend:
         index = self._indices.get((pool, settings.name))
-        if index is None:
+        if index is None:  # The scoreboard is full, so count this worker's connections alone.
             return Backend(settings)
         occupancy = self._scoreboard.occupancy(
             index, worker=self._setup.number, workers=self._setup.workers
@@ -239,14 +254,18 @@ class Worker:
         return Backend(settings, occupancy=occupancy)
 
     def _identify(self, pool: Pool, unknown: UnknownBackend) -> None:
-        """Ask the main process, which resolves names, for a backend that other nodes may know."""
+        """Ask the main process about a backend that a pin names, but this worker does not know."""
         try:
             self._channel.put(messages.IdentifyBackend(pool.name, unknown.name, unknown.made_at))
         except WorkerError:
-            pool.unknown.decide(unknown.name, gone_before=None)
+            pool.unknown.decide(unknown.name, gone_before=None)  # The query has no result.
 
     async def run(self, early: list[messages.Message], *, detach: Callable[[], None]) -> None:
-        """Serve until told to end; `detach` closes the socket to the main process.
+        """Serve until told to end.
+
+        Args:
+            early: the messages that have arrived together with `Setup`.
+            detach: closes the socket to the main process.
 
         Raises:
             WorkerError: the main process is gone, or has sent a malformed message.
@@ -264,6 +283,7 @@ class Worker:
             nursery.start_soon(keep_running, "reports of workers", self._report_accepting)
             nursery.start_soon(keep_running, "reports of workers", self._report_counters)
             nursery.start_soon(keep_running, "reports of workers", alarms.repeat, self._report_bugs)
+            # Handle the main process's messages, one batch after another.
             batch = early
             while True:
                 for message in batch:
@@ -276,12 +296,15 @@ class Worker:
                         nursery.cancel_scope.cancel()
                         return
                     await self._receive(message)
+                # Accept clients only once all waiting messages are applied, such as a reload that
+                # was sent while this worker was starting.
                 if self._is_to_open and not self._channel.has_unread:
                     self._may_listen.set()
                     self._is_to_open = False
                 batch = await self._channel.receive()
 
     async def _receive(self, message: messages.Message) -> None:
+        """Handle a message. After a bug the worker continues, unless the message is essential."""
         try:
             await self._handle(message)
         except Exception as error:
@@ -305,10 +328,10 @@ class Worker:
             case messages.BackendsFound():
                 self._update_backends(message)
             case messages.BackendIdentified(pool, name, gone_before):
-                if (known := self._plane.pools.get(pool)) is not None:
-                    known.unknown.decide(name, gone_before=gone_before)
-            case messages.Pause(has_line):
-                self._pause(_socket_of(*self._channel.take_fds(1)) if has_line else None)
+                if (known_pool := self._plane.pools.get(pool)) is not None:
+                    known_pool.unknown.decide(name, gone_before=gone_before)
+            case messages.Pause(has_control_socket):
+                self._pause(_socket_of(*self._channel.take_fds(1)) if has_control_socket else None)
             case messages.Resume(directory, clock_ahead_s):
                 self._resume(directory, clock_ahead_s)
             case messages.ReceiveConnections():
@@ -323,9 +346,12 @@ class Worker:
             case _ if isinstance(message, control.Notice):
                 control.apply(self._plane, message)
             case _ if isinstance(message, control.Command):
-                count = message.lines if isinstance(message, messages.SendConnections) else 0
+                socket_count = message.lines if isinstance(message, messages.SendConnections) else 0
                 self._nursery.start_soon(
-                    self._obey, self._command_number, message, self._take_handover_channels(count)
+                    self._obey,
+                    self._command_number,
+                    message,
+                    self._take_handover_channels(socket_count),
                 )
             case _:
                 raise WorkerError(
@@ -333,36 +359,47 @@ class Worker:
                 )
 
     def _apply_states(self, backends: Iterable[messages.BackendSeen]) -> None:
-        for seen in backends:
-            (pool, name), healthy, order, states, weight, warmth, cut_off_at, since, asks = seen
-            known = self._plane.pools.get(pool)
-            backend = known.backends.get(name) if known is not None else None
+        for state in backends:
+            (
+                (pool, name),
+                healthy,
+                admin_state,
+                endpoints,
+                weight,
+                warmth,
+                cut_off_ips,
+                drained_at,
+                asks_for_drain,
+            ) = state
+            known_pool = self._plane.pools.get(pool)
+            backend = known_pool.backends.get(name) if known_pool is not None else None
             if backend is not None:
-                use_endpoints(backend, states)
-                backend.asks_for_drain = asks
+                use_endpoints(backend, endpoints)
+                backend.asks_for_drain = asks_for_drain
                 backend.set_healthy(healthy)
-                backend.set_admin_state(order, since)
+                backend.set_admin_state(admin_state, drained_at)
                 backend.override_weight(weight)
                 backend.set_warmth(warmth)
-                self._plane.cut_offs.cut_off(backend, cut_off_at)
+                self._plane.cut_offs.cut_off(backend, cut_off_ips)
 
-    async def _reload(self, change: messages.Reload) -> None:
-        sockets = map(_socket_of, self._channel.take_fds(len(change.listeners)))
-        self._given = dict(zip(change.listeners, sockets, strict=True))
-        sent = pickle.loads(change.settings)
-        if isinstance(sent, SitesChange):
+    async def _reload(self, message: messages.Reload) -> None:
+        sockets = map(_socket_of, self._channel.take_fds(len(message.listeners)))
+        self._given = dict(zip(message.listeners, sockets, strict=True))
+        payload = pickle.loads(message.settings)
+        if isinstance(payload, SitesChange):  # Only the Kubernetes routing has changed.
             keep_pauses_short()
-            self._replace_indices(sent.pools, change.places)
-            await self._plane.apply(sent.applied_to(self._plane.settings))
+            self._replace_indices(payload.pools, message.places)
+            await self._plane.apply(payload.applied_to(self._plane.settings))
         else:
-            self._indices = change.places
-            await self._plane.apply(with_contents(*sent))
-        self._apply_states(change.backends)
+            self._indices = message.places
+            await self._plane.apply(with_contents(*payload))
+        self._apply_states(message.backends)
         for sock in self._take_given().values():
-            sock.close()  # The data plane already had it.
-        self._channel.put(messages.Applied(change.serial))
+            sock.close()  # The data plane has not taken it, because it already has that socket.
+        self._channel.put(messages.Applied(message.serial))
 
     def _replace_indices(self, pools: Collection[PoolName], indices: dict[BackendId, int]) -> None:
+        """Replace the scoreboard indices of all backends of `pools` with `indices`."""
         for backend in [backend for backend in self._indices if backend[0] in pools]:
             del self._indices[backend]
         self._indices |= indices
@@ -381,10 +418,10 @@ class Worker:
         self._channel.put(messages.LastingClients(number, counts))
 
     async def _obey(self, number: int, command: control.Command, channels: list[FdChannel]) -> None:
-        fault = "internal error in a worker"
+        error_message = "internal error in a worker"  # This stays if the command raises.
         with Contained("workers"):
-            fault = await control.carry_out(self._plane, command, channels)
-        self._channel.put(messages.Done(number, fault))
+            error_message = await control.carry_out(self._plane, command, channels)
+        self._channel.put(messages.Done(number, error_message))
 
     def _take_handover_channels(self, count: int) -> list[FdChannel]:
         return [FdChannel(_socket_of(fd)) for fd in self._channel.take_fds(count)]
@@ -398,6 +435,7 @@ class Worker:
         return self._counters
 
     def _resume(self, directory: str, clock_ahead_s: float) -> None:
+        """Continue after a failed upgrade, with the store that the main process has reopened."""
         if self._earlier is not None:
             self._earlier.give_up()
         if self._reader is not None:
@@ -412,47 +450,55 @@ class Worker:
         self._channel.put(messages.Accepting())
 
     def _report_bugs(self) -> float:
-        """Pass bugs on. Empty reports show that the worker is alive, even if its counters fail."""
+        """Send new bugs to the main process, and return the time until the next call.
+
+        After the first bug, even empty reports are sent. They show that the worker is alive if that
+        bug keeps it from reporting its counters.
+        """
         if bugs.total and not self._lingers:
             self._channel.put(messages.BugReport(tuple(bugs.take())))
         return REPORT_ANYWAY_S
 
     async def _report_counters(self) -> None:
-        """Report soon after the worker has done anything, and else every `REPORT_ANYWAY_S`."""
+        """Send the counters soon after any activity, and otherwise every `REPORT_ANYWAY_S`."""
         last_sent: object = None
-        anyway_at = 0.0
+        heartbeat_at = 0.0
 
         def report() -> None:
-            nonlocal last_sent, anyway_at
+            nonlocal last_sent, heartbeat_at
             if self._lingers:
-                return
+                return  # The channel to the main process is closed.
             if self._reader is not None:
-                self._reader.catch_up()
+                self._reader.catch_up()  # Read the store's journal now, not in the next look-up.
             self._collect_news()
+
             counts = self._counters.pack()
             now = trio.current_time()
-            if counts != last_sent or now >= anyway_at:
-                anyway_at = next_tick(now, REPORT_ANYWAY_S)
+            if counts != last_sent or now >= heartbeat_at:
+                heartbeat_at = next_tick(now, REPORT_ANYWAY_S)
                 self._channel.put(
                     messages.CounterReport(counts, own_lag.latest_s, own_lag.largest_s)
                 )
+
             if counts != last_sent:
                 last_sent = counts
                 report_soon()
             else:
-                alarm.set(anyway_at)
+                # The worker is idle, so sleep until the heartbeat is due, or a socket has an event.
+                alarm.set(heartbeat_at)
                 self._reactor.on_next_event = report_soon
 
         def report_soon() -> None:
             alarm.set(min(alarm.at, next_tick(trio.current_time(), REPORT_EVERY_S)))
 
-        self._plane.tunnels.rooms.start_over()  # A failed run may have lost a report.
+        # If this task was restarted after a bug, a report of rooms may have been lost.
+        self._plane.tunnels.rooms.start_over()
         alarm = Alarm(report)
         report()
         await alarm.run()
 
     def _collect_news(self) -> None:
-        """Bring the counters up to date, and send admitted requests and log events."""
+        """Update the counters, and send rate-limit counts, rooms, samples and log events."""
         if self._plane.accepting.is_set() and not self._plane.draining:
             self._share.show()
         self._counters.proxy = self._plane.stats.counters
@@ -466,9 +512,10 @@ class Worker:
             for pool in self._plane.pools.values()
             for backend in pool.backends.values()
         )
+
         for payload in self._plane.limits.news():
             self._channel.put(messages.Admitted(payload))
-        if not self._plane.table.is_paused:  # Otherwise the next process gets these.
+        if not self._plane.table.is_paused:  # In an upgrade, the next process gets these reports.
             for report in self._plane.tunnels.rooms.take_reports():
                 self._channel.put(report)
         for sample in self._plane.samples.take():
@@ -478,7 +525,7 @@ class Worker:
 
     async def _drain(self, timeout_s: float) -> None:
         async with trio.open_nursery() as nursery:
-            # Claims of the requests in progress are still answered.
+            # The requests in progress still need the results of their claims.
             nursery.start_soon(self._keep_listening)
             await self._plane.drain(timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
@@ -487,7 +534,7 @@ class Worker:
         """Serve the remaining clients without the main process and its store, until they leave."""
         assert self._earlier is not None, "`Pause` comes first"
         self._lingers = True
-        end_with_parent(False)
+        end_with_parent(False)  # From now on, survive the exit of the main process.
         detach()
         if self._reader is not None:
             self._reader.close()

@@ -1,8 +1,8 @@
-"""Worker processes as the main process sees them: how one is started, and how it ends.
+"""Worker processes as the main process sees them: how a worker is started, and how it ends.
 
 A worker and the main process each notice the other's exit because their socket closes. Importing
-the program takes up to a second on a busy machine, so only a `template` process does that. Workers
-are forked from it (`Standby`), so a crashed one is replaced at once.
+the program takes up to a second on a busy machine, so only one process does that: the template.
+`Standby` forks the workers from it, so a crashed worker is replaced at once.
 """
 
 import contextlib
@@ -28,19 +28,23 @@ REAP_S: Final = 2.0
 """How long to wait for a worker's exit: after closing its socket, and again after SIGKILL."""
 
 POLL_S_MIN, POLL_S_MAX = 0.001, 0.05
-"""The time between two checks whether a process has ended. Not every kernel has pidfd_open(2),
-which would notify us."""
+"""The bounds of the time between two checks whether a process has ended. Polling is needed because
+not every kernel has pidfd_open(2).
+"""
 
 
 class WorkerProcess:
-    """A worker process, which is a child of this one, and this end of the socket to it."""
+    """A worker process, which is a child of this process, and this end of the socket to it."""
 
     def __init__(self, pid: int, sock: socket.socket) -> None:
         self.pid = pid
         self.sock = sock
         self.is_released = False
-        """Whether the process goes on after its socket has closed, as an earlier process."""
+        """Whether the process keeps running after its socket has closed, to finish its connections
+        after an upgrade.
+        """
         self._status: int | None = None
+        """The exit status, negative for a signal; None while the process is running."""
 
     @property
     def is_alive(self) -> bool:
@@ -63,7 +67,7 @@ class WorkerProcess:
         """Close the socket, which ends the process, and wait for that; kill it if necessary.
 
         Returns:
-            How the process ended, as text for operators.
+            How the process ended, as text for the log, such as "by SIGKILL".
         """
         self.sock.close()
         if self.is_released:
@@ -106,7 +110,9 @@ TEMPLATE_CHECK_S: Final = 0.5
 """How often the main process checks that the process from which workers are forked is running."""
 
 AGAIN_S: Final = 1.0
-"""The delay before the template is replaced, so that the new worker gets the CPU first."""
+"""The delay before the template is replaced after a crash, so that the new worker gets the CPU
+first.
+"""
 
 RETRY_S: Final = 10.0
 """The pause after a worker could not be started."""
@@ -116,16 +122,16 @@ _PR_SET_PDEATHSIG: Final = 1
 _PID: Final = struct.Struct("=i")
 
 
-def end_with_parent(ends: bool) -> None:
+def end_with_parent(enabled: bool) -> None:
     """Set whether the kernel kills this process when its parent ends, even if it is stopped."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL if ends else 0)
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL if enabled else 0)
 
 
 @contextlib.contextmanager
 def _adopting() -> Iterator[None]:
-    """Adopt processes whose parent ends, while the context lasts; see prctl(2).
+    """Adopt descendants whose parent ends, while the context lasts; see prctl(2).
 
-    It must not last longer: nobody would reap adopted processes that are not workers.
+    This must be brief, because nobody would reap adopted processes that are not workers.
     """
     prctl = ctypes.CDLL(None).prctl
     prctl(_PR_SET_CHILD_SUBREAPER, 1)
@@ -148,18 +154,20 @@ class _Template:
             WorkerError: this machine cannot start a process now.
         """
         self._is_loaded = False
-        self._commands, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._commands, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._commands.setblocking(False)
-        python, kept = child_python("-P")
-        program = [*python, "-m", "meshlb.workers"]
-        level, form = log_output.chosen["level"], log_output.chosen["form"]
+        # The child imports from this node's copy of the program, which needs these descriptors.
+        python, program_fds = child_python("-P")
+        command = [*python, "-m", "meshlb.workers"]
+        log_level = log_output.chosen["level"]
+        log_format = log_output.chosen["form"]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         try:
-            with theirs:
+            with child_end:
                 self._child = subprocess.Popen(
-                    [*program, str(theirs.fileno()), str(os.getpid()), level, form],
+                    [*command, str(child_end.fileno()), str(os.getpid()), log_level, log_format],
                     stdin=subprocess.DEVNULL,
-                    pass_fds=[theirs.fileno(), *kept],
+                    pass_fds=[child_end.fileno(), *program_fds],
                     env=environment,
                 )
         except OSError as error:
@@ -175,7 +183,7 @@ class _Template:
         """Wait until the program is imported.
 
         Raises:
-            WorkerError: that has failed, or hangs.
+            WorkerError: the import has failed, or hangs.
         """
         if not self._is_loaded:
             progress = StartProgress(self._child.pid)
@@ -187,21 +195,22 @@ class _Template:
         Raises:
             WorkerError: this machine cannot start a process now.
         """
-        ours, theirs = socket.socketpair()
+        own_end, worker_end = socket.socketpair()
         try:
-            # This takes milliseconds; if it were cancelled, it would leave a child behind.
+            # The template forks twice, so that the worker is orphaned and this process adopts it.
+            # That takes milliseconds; if it were cancelled, it would leave a child behind.
             with _adopting(), trio.CancelScope(shield=True):
-                with theirs:
-                    socket.send_fds(self._commands, [b"+"], [theirs.fileno()])
-                ours.setblocking(False)
-                (pid,) = _PID.unpack(await _hear(ours, FORK_S_MAX))
+                with worker_end:
+                    socket.send_fds(self._commands, [b"+"], [worker_end.fileno()])
+                own_end.setblocking(False)
+                (pid,) = _PID.unpack(await _hear(own_end, FORK_S_MAX))
         except OSError as error:
-            ours.close()
+            own_end.close()
             raise WorkerError(f"cannot start a worker: {error}") from error
         except BaseException:
-            ours.close()
+            own_end.close()
             raise
-        return WorkerProcess(pid, ours)
+        return WorkerProcess(pid, own_end)
 
     async def reap(self) -> None:
         """Kill the process, and wait for its end; workers that were forked from it continue."""
@@ -211,28 +220,28 @@ class _Template:
 
 
 async def _hear(
-    sock: socket.socket, limit_s: float, progress: StartProgress | None = None
+    sock: socket.socket, timeout_s: float, progress: StartProgress | None = None
 ) -> bytes:
-    """Return the first message of a process: that it has imported the program, or its PID.
+    """Return the first message of a child: the template's "loaded", or a worker's PID.
 
-    The limit begins again whenever `progress` has advanced within it.
+    The time limit starts again if `progress` shows that the child has advanced in the meantime.
     """
     while True:
-        with own_time.move_on_after(limit_s):
+        with own_time.move_on_after(timeout_s):
             await trio.lowlevel.wait_readable(sock)
             with contextlib.suppress(ConnectionError):
-                if heard := sock.recv(_PID.size):
-                    return heard
+                if message := sock.recv(_PID.size):
+                    return message
             raise WorkerError("cannot start a worker: its process has ended")
         if progress is None or not progress.has_advanced():
-            reason = f"its process is not ready, and made no progress for {limit_s:g} s"
+            reason = f"its process is not ready, and made no progress for {timeout_s:g} s"
             raise WorkerError(f"cannot start a worker: {reason}")
 
 
 class Standby:
-    """Starts the workers of one node, from a process that has imported the program.
+    """Starts the workers of one node, by forking a template process that has imported the program.
 
-    One worker is started before it is needed, as each step of a fork is slow on a busy machine.
+    A spare worker is started before it is needed, as each step of a fork is slow on a busy machine.
     """
 
     def __init__(self) -> None:
@@ -245,12 +254,13 @@ class Standby:
         """Import the program in advance, so that `worker` takes milliseconds.
 
         Raises:
-            WorkerError: that has failed.
+            WorkerError: the import has failed.
         """
         async with self._turn:
             await self._load()
 
     async def _load(self) -> _Template:
+        """Return the template once it has imported the program; start one if none is running."""
         if self._template is None or not self._template.is_alive:
             await self._reap_template()
             self._template = _Template()
@@ -262,10 +272,10 @@ class Standby:
         return self._template
 
     async def worker(self) -> WorkerProcess:
-        """Return a new process for a slot.
+        """Return a worker process that is not set up yet: the spare, or else a new one.
 
         Raises:
-            WorkerError: none can be started.
+            WorkerError: no process can be started.
         """
         async with self._turn:
             spare = self._spare
@@ -285,16 +295,16 @@ class Standby:
             raise
 
     def replace_soon(self) -> None:
-        """Fork later workers from another process, which `keep` starts.
+        """Have `keep` start a new template, from which later workers are forked.
 
-        This is done after a crash: all workers forked from one process have the same memory layout,
-        and an attacker who can crash workers must not be able to discover it, one crash after
-        another.
+        This is done after a crash. All workers that are forked from one template have the same
+        memory layout, and an attacker who can crash workers must not be able to discover that
+        layout, one crash after another.
         """
         self._is_to_be_replaced = True
 
     async def keep(self) -> None:
-        """Keep the program imported, and a worker in reserve, until cancelled."""
+        """Keep a template and a spare worker running, until cancelled."""
         while True:
             await trio.sleep(TEMPLATE_CHECK_S)
             if not self._has_work():
@@ -308,7 +318,7 @@ class Standby:
                 if self._is_to_be_replaced:
                     await trio.sleep(AGAIN_S)
                     await self._replace()
-            except (WorkerError, OSError):  # A slot that needs a worker logs this.
+            except (WorkerError, OSError):  # It is logged when a slot fails to get a worker.
                 await trio.sleep(RETRY_S)
 
     def _has_work(self) -> bool:
@@ -316,21 +326,23 @@ class Standby:
         return self._spare is None or self._is_to_be_replaced or not is_loaded
 
     async def _replace(self) -> None:
-        """Import the program in a new process; meanwhile workers are forked from the old one."""
-        new: _Template | None = _Template()
+        """Start a new template; until it is loaded, workers are forked from the old one."""
+        # This is the new template until the swap, and then the old one. It is reaped at the end.
+        unused_template: _Template | None = _Template()
         try:
-            assert new is not None
-            await new.load()
+            assert unused_template is not None
+            await unused_template.load()
             async with self._turn:
-                self._template, new = new, self._template
+                self._template, unused_template = unused_template, self._template
                 self._is_to_be_replaced = False
-                spare, self._spare = self._spare, await self._fork()
-            if spare is not None:
-                spare.kill()
-                await spare.reap()
+                # The spare worker has the old template's memory layout, so replace it too.
+                old_spare, self._spare = self._spare, await self._fork()
+            if old_spare is not None:
+                old_spare.kill()
+                await old_spare.reap()
         finally:
-            if new is not None:
-                await new.reap()
+            if unused_template is not None:
+                await unused_template.reap()
 
     async def reap(self) -> None:
         """End the template process and the spare worker; running workers continue."""

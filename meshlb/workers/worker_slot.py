@@ -1,7 +1,7 @@
 """The main process's side of one worker: its messages, counters and liveness.
 
-A *slot* keeps its number when its worker is replaced. A worker whose messages are malformed, or
-that sends none for too long, is killed.
+The supervisor has one slot for each worker, which keeps its number when the worker is replaced. A
+worker is killed if it sends a malformed message, or none for too long.
 """
 
 import contextlib
@@ -28,17 +28,21 @@ from meshlb.workers.table_server import TableServer
 from meshlb.workers.worker_process import WorkerProcess
 
 MESSAGES_PER_TURN_MAX: Final = 64
-"""The number of messages to handle before other tasks get their turn: some milliseconds of work."""
+"""How many messages are handled before other tasks get to run: some milliseconds of work."""
 
 TICK_S: Final = 1.0
+"""The time between two checks whether a worker has sent a message."""
+
 USUAL_SILENT_TICKS: Final = 2
-"""Any longer silence counts as lag, because a worker that stands still cannot report that."""
+"""The ticks that may pass without a message from a healthy worker. Any longer silence counts as lag
+of its event loop, because a stalled worker cannot report its lag itself."""
 
 SILENT_TICKS_MAX: Final = 10
 """The number of ticks without a message after which a worker is considered stuck, and is killed."""
 
 DISK_TICKS_MAX: Final = 300
-"""The most ticks of one silence that are excused because the worker waits for a stalled disk."""
+"""The most ticks of one silence that are not counted because the worker waits for a stalled disk.
+"""
 
 log = structlog.get_logger()
 
@@ -48,19 +52,20 @@ class WorkerSlot:
 
     Attributes:
         number: the number of the slot, from 1.
-        pid: the process id of the worker; None while there is none.
-        channel: the connection to the worker.
+        pid: the process id of the worker; None while there is no worker.
+        channel: the connection to the worker; None while there is no worker.
         table_server: handles the worker's requests for the stick table.
         is_ready: whether the worker is set up.
         is_accepting: whether the worker accepts clients.
-        seen: the serial of the latest states or settings that the worker has applied.
+        seen: the serial number of the latest update that the worker has applied; -1 before any.
         counters: the counters of the worker.
-        lag: the lag of its event loop; the largest one includes earlier workers.
+        lag: the lag of the worker's event loop; its maximum includes the slot's former workers.
         restarts: the number of workers that have ended in this slot.
         fault: the error of the worker's last command; empty if it succeeded.
-        obeyed: set once the worker has carried out a command, or has ended.
-        turn: allows one caller at a time to wait for `obeyed`.
-        tried: set once the first worker is ready or has ended.
+        long_lived_clients: the worker's last count of tunnels and long requests, by local address.
+        obeyed: set once the worker has answered the current command, or has ended.
+        turn: held from sending a command until its answer, so that commands do not overlap.
+        tried: set once the slot's first worker is ready or has ended.
         vacant: set once the slot is empty and will not be filled again.
     """
 
@@ -77,6 +82,8 @@ class WorkerSlot:
         self.seen = -1
         self.counters = WorkerCounters()
         self._reported: object = None
+        """The counters as the worker sent them last, so that an equal report is not unpacked again.
+        """
         self.lag = LoopLag()
         self.restarts = 0
         self._silent_ticks = self._disk_ticks = 0
@@ -98,14 +105,14 @@ class WorkerSlot:
         table: StickTable,
         now: Callable[[], float],
     ) -> None:
-        """Talk to the worker in `process` until that ends; kill it after a malformed message.
+        """Talk to the worker in `process` until it ends; kill it after a malformed message.
 
         Args:
             process: a worker that was not set up yet.
             setup: the first message, with its descriptors.
             first: the messages after that.
             table: the stick table that handles the worker's claims.
-            now: returns table time.
+            now: reads the stick table's clock.
         """
         channel = Channel(process.sock)
         table_server = self.table_server = TableServer(table, now, partial(self._answer, channel))
@@ -120,12 +127,12 @@ class WorkerSlot:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(channel.send_all)
                 while True:
-                    for number, message in enumerate(await channel.receive(), 1):
+                    for count, message in enumerate(await channel.receive(), 1):
                         self._receive(message, table_server)
-                        if number % MESSAGES_PER_TURN_MAX == 0:
+                        if count % MESSAGES_PER_TURN_MAX == 0:
                             await trio.lowlevel.checkpoint()
         except* WorkerGoneError:
-            pass
+            pass  # The worker has closed its socket; the supervisor finds out why.
         except* WorkerError as group:
             log.error(
                 "worker sent a malformed message; killing it",
@@ -153,7 +160,7 @@ class WorkerSlot:
             if isinstance(error, WorkerError) or isinstance(message, messages.Essential):
                 raise
             report_bug(messages.PART)
-            if isinstance(message, messages.Claim):
+            if isinstance(message, messages.Claim):  # A client is waiting for the result.
                 self.send(messages.ClaimResult(message.token, None, "internal error"))
 
     def _handle(self, message: messages.Message, table_server: TableServer) -> None:
@@ -162,7 +169,7 @@ class WorkerSlot:
                 table_server.handle(message)
             case messages.CounterReport(counts, lag_s, largest_lag_s):
                 self.lag.note(largest_lag_s)
-                self.lag.note(lag_s)
+                self.lag.note(lag_s)  # This comes second, so that it stays as the latest lag.
                 if counts != self._reported:
                     self.counters = WorkerCounters.unpack(counts)
                     self._reported = counts
@@ -188,7 +195,7 @@ class WorkerSlot:
 
     def _note_answer(self, answer: messages.Done | messages.LastingClients) -> None:
         if answer.number != self._command_number:
-            return
+            return  # It is a late answer to an earlier command.
         if isinstance(answer, messages.Done):
             self.fault = answer.fault
         else:
@@ -217,7 +224,10 @@ class WorkerSlot:
                 self.kill()
 
     def close_rooms(self, room_backends: Sequence[RoomBackend]) -> None:
-        """Make the worker close these rooms at these backends, unless it is behind with reading."""
+        """Make the worker close the connections of these rooms (shared sessions) to these backends.
+
+        Nothing is sent if the worker is behind with reading its messages.
+        """
         if self.channel is not None and self.channel.outbox_bytes < UNSENT_BYTES_MAX:
             self.send(messages.CloseRooms(tuple(room_backends)))
 
@@ -227,7 +237,7 @@ class WorkerSlot:
             channel.put(answer)
 
     def vacate(self) -> None:
-        """Note that the worker has ended."""
+        """Reset the slot, because its worker has ended."""
         self.pid = self._process = None
         self.is_ready = self.is_accepting = False
         self.seen = -1
@@ -235,6 +245,7 @@ class WorkerSlot:
         self._reported = None
         self.lag.note(0.0)
         self.restarts += 1
+        # An empty first report voids all that the worker has reported about its rooms.
         self._on_news(self, RoomReport(is_first=True, rows=()))
 
     def detach_table(self) -> None:
@@ -243,7 +254,10 @@ class WorkerSlot:
             self.table_server.close()
 
     def tick(self) -> None:
-        """Count a tick without a message; a ready worker sends at least one every second."""
+        """Count a tick of silence, and kill the worker if it seems stuck.
+
+        Every message resets the count, and a ready worker sends at least one every second.
+        """
         self._silent_ticks += 1
         if self.is_ready and self._silent_ticks > USUAL_SILENT_TICKS:
             self.lag.note((self._silent_ticks - USUAL_SILENT_TICKS) * TICK_S)
@@ -254,7 +268,7 @@ class WorkerSlot:
             self.kill()
 
     def release(self) -> None:
-        """Let the worker, if there is one, outlive its socket."""
+        """Let the worker, if there is one, keep running after its socket has closed."""
         if self._process is not None:
             self._process.is_released = True
 

@@ -1,41 +1,49 @@
 """The protocol between an old process that still has clients and its node's current process.
 
-The control channel is a Unix socket between the two; `earlier_process` says why they need it. They
-may run different releases. A message is an `FdMessage`: a name (first column below) and a map (keys
-in the second column). A receiver ignores messages and keys that it does not know, so both may be
-added freely; any other change needs another `VERSION`.
+After a hot upgrade, the old ("earlier") process keeps the connections that could not move, but has
+no stick table, and gets no new configuration. So it reports its connections to the current process,
+and asks that for pins (stick-table entries) and access decisions; see `earlier_process`.
+
+The control channel is a Unix socket between the two, which may run different releases. A message is
+an `FdMessage`: a name (first column below) and a map (keys in the second column). A receiver
+ignores messages and keys that it does not know, so both may be added freely; any other change needs
+another `VERSION`. Numbers such as 0.2.0 are releases.
 
 From the earlier process:
 
-    hello      pid, version, age_s    once the handover is complete, `age_s` seconds ago
-    holding    listeners              name: [clients, tunnels]
+    hello      pid, version, age_s    sent once the handover is complete, `age_s` seconds ago
+    holding                           the connections that the process still has:
+               listeners              name: [clients, tunnels]
                backends               [[pool, name, address], exchanges and tunnels] …
-               logins                 [listener, fingerprint, [pool, name, address]] …
+               logins                 [listener, fingerprint, [pool, name, address]] … of clients
+                                      with an NTLM-style login; see `LoginTerms`
                waiting                pool/backend: queued requests; missing up to 0.2.0.dev0
-               websockets             how many of the tunnels; missing up to 0.2.0
+               websockets             how many of the tunnels are WebSockets; missing up to 0.2.0
                tunnels                pool/backend: tunnels; missing up to 0.2.0
                kinds                  kind: tunnels other than WebSockets; missing up to 0.3.2
     counted    counts                 by how much `WorkerCounters` have grown, at first from 0
     questions  questions              claims and look-ups of pins, see `pin_queries`
-    sessions   keys                   [key, ttl_s] … of pins that are in use
-    rooms      is_first, rows,        a `RoomReport`; missing up to 0.5.1,
-               writing                and without `writing` up to 0.6.1
-    judge      admissions             [listener, packed `ClientCredentials`] …
-    answer     number, is_busy        to `long` or `leave`
+    sessions   keys                   [key, ttl_s] … of the pins that are in use
+    rooms      is_first, rows,        a `RoomReport` (connections of shared sessions); missing up
+               writing                to 0.5.1, and without `writing` up to 0.6.1
+    judge      admissions             [listener, packed `ClientCredentials`] … to be checked
+                                      against the current access rules
+    answer     number, is_busy        the answer to `long` or `leave`
                lasting                address: tunnels and long requests; missing up to 0.7.1
     bug        part, error, frames, times    see `logs.bugs`; missing up to 0.6.0
 
 From the current process:
 
-    review     answers_questions      send `judge` again, as access rules may have changed. It is
-                                      the first message, and says whether `questions` get answers
-    pins       answers                to `questions`, if the first `review` has promised them
+    review     answers_questions      asks for `judge` again, as access rules may have changed. It
+                                      is the first message, and says whether `questions` get answers
+    pins       answers                the answers to `questions`, if the first `review` has
+                                      promised them
     verdicts   verdicts               [connection admitted, request admitted, its pools (absent up
-                                      to 0.6.1)] for each of `judge`
-    dismiss    logins                 those of `holding` that may send no further request
-    long       number, hosts, for_s   `answer` whether a request at the addresses `hosts` lasts for
-                                      `for_s` seconds; the answer repeats `number`
-               counts                 also answer with `lasting`
+                                      to 0.6.1)] for each client in `judge`
+    dismiss    logins                 those logins of `holding` that may send no further request
+    long       number, hosts, for_s   asks whether a request at the addresses `hosts` lasts for
+                                      `for_s` seconds; the `answer` repeats `number`
+               counts                 if true, the `answer` also includes `lasting`
     leave      number, hosts, within_s    drain the connections at these addresses
                cuts                   cut them instead; ignored up to 0.7.1
     surplus    websockets, backends   close so many WebSockets to these backends, for a rebalance
@@ -43,15 +51,15 @@ From the current process:
     close      backend, upto          close tunnels to a drained backend, see `backend_closing`
                keys                   and those of these sessions; ignored up to 0.7.1
     cut_off    backend, ips           reset all connections to it; ignored up to 0.3.2
-    close_rooms  places               end the connections at these places of `rooms`
-    stop       within_s               end all connections in good order, and exit
+    close_rooms  places               end the connections of these rooms to these backends
+    stop       within_s               end all connections gracefully, and exit
     next                              carries a socket: the channel to the next upgrade's process,
                                       to be used once this channel closes
 
-The channel begins when the old process pauses, so that the new one counts its connections from the
-start. An earlier process exits when it has no connection left, or no channel. On a channel for
-`next`, the current process sends a `hello` on the earlier one's behalf, so that the next process
-knows of it even if it hangs.
+The channel opens when the old process pauses, so that the new process counts its connections from
+the start. An earlier process exits when it has no connection left, or no channel. On the channel
+that `next` carries, the current process sends a `hello` on behalf of the earlier process, so that
+the next process knows of the earlier one even if that hangs.
 """
 
 import os
@@ -67,10 +75,12 @@ from meshlb.logs.bugs import Bug, bugs, report_bug
 from meshlb.net.fd_passing import FdChannel, FdMessage
 
 VERSION: Final = 1
-"""The version of the protocol. The next program lists those that it speaks when it starts."""
+"""The version of the protocol. When a new process starts, it lists the versions that it speaks."""
 
 UNSENT_MAX: Final = 1_024
-"""The most messages that wait to be sent, which is minutes of them; then the channel is closed."""
+"""The most messages that may wait to be sent, which takes minutes to reach; one more closes the
+channel.
+"""
 
 DISPENSABLE: Final = frozenset(
     (
@@ -88,17 +98,19 @@ DISPENSABLE: Final = frozenset(
         "surplus",
     )
 )
-"""The messages whose failure leaves the channel open. Others may decide about access, so their
-failure closes the channel, which ends the earlier process."""
+"""The messages whose handler may raise without closing the channel. The others may decide about
+access, so their failure closes the channel, which ends the earlier process.
+"""
 
 PART: Final = "earlier processes"
+"""The name under which bugs in the handling of earlier processes are reported."""
 
 
 class ControlChannel:
     """One end of the channel."""
 
     def __init__(self, sock: socket.socket) -> None:
-        """Own `sock`; nothing is sent or received before `run`."""
+        """Take ownership of `sock`; nothing is sent or received before `run`."""
         self._sock = sock
         self._channel = FdChannel(sock)
         self._outbox, self._unsent = trio.open_memory_channel[FdMessage](UNSENT_MAX)
@@ -107,7 +119,7 @@ class ControlChannel:
 
     @property
     def is_flushed(self) -> bool:
-        """Whether no message waits to be sent."""
+        """Whether no message waits to be sent; also True once the channel is closed."""
         return not self._waiting or self._scope.cancel_called
 
     @property
@@ -116,12 +128,12 @@ class ControlChannel:
         return self._waiting < UNSENT_MAX // 8
 
     def put(self, what: str, *sockets: socket.socket, **payload: Any) -> None:
-        """Queue a message; `sockets` are closed once it has been sent."""
+        """Queue the message named `what`; `sockets` are closed once it has been sent."""
         message = FdMessage(what, payload, sockets)
         try:
             self._outbox.send_nowait(message)
             self._waiting += 1
-        except trio.WouldBlock:
+        except trio.WouldBlock:  # `UNSENT_MAX` is reached.
             message.close()
             self.close()
 
@@ -144,7 +156,7 @@ class ControlChannel:
                         while True:
                             await _receive(await self._channel.receive(), handle)
                     except HandOverError:
-                        pass
+                        pass  # The channel is closed or broken.
                     except Exception:
                         report_bug(PART, "malformed message between two processes of this node")
                     self.close()
@@ -167,6 +179,7 @@ class ControlChannel:
 
 
 async def _receive(message: FdMessage, handle: Callable[[FdMessage], Awaitable[None]]) -> None:
+    """Record a bug that the other process reports, and pass any other message to `handle`."""
     try:
         if message.what == "bug":
             payload = message.payload

@@ -1,13 +1,14 @@
 """Keeps an old process running after an upgrade, for the connections that it cannot hand over.
 
-For example, a WebSocket over TLS cannot move. Its worker (or the node, if it had no workers) stays
-as an *earlier process*, without listening sockets, store or membership. It reports its connections
-to the node's current process, and asks that for pins and access decisions (`control_channel`). The
-reports begin when it stops accepting clients, while the upgrade may still fail.
+For example, a WebSocket over TLS cannot move. Its worker (or the main process, if there were no
+workers) stays as an "earlier process", which has no listening sockets and no store, and is not a
+member of the cluster. It reports its connections to the node's current process, and asks that
+process for pins (stick-table entries) and access decisions; `control_channel` lists the messages.
+The reports begin when it stops accepting clients, while the upgrade may still fail.
 
-`pause` starts `run`, which reports during the handover. Then the caller either calls `give_up`, or
-`linger`, after which `_serve_rest` runs until the last connection has ended. A client's credentials
-are what access rules know about a client.
+`pause` starts `run`, which reports during the handover. If the upgrade fails, the caller then calls
+`give_up`. Otherwise it calls `linger`, after which `_serve_rest` runs until the last connection has
+ended.
 
 Decision: docs/adr/0053-connections-that-cannot-move-stay.md.
 """
@@ -45,15 +46,17 @@ REPORT_EVERY_S: Final = 0.25
 """How often changes are reported."""
 
 RENEW_S_MAX: Final = 60.0
-"""The longest time between two reports of the pins that are in use."""
+"""The longest time between two reports of the pins that are in use, which keep them from expiring.
+"""
 
 SESSIONS_AT_A_TIME_MAX: Final = 4_096
 """The most keys in one message, which keeps it far below `fd_passing.MESSAGE_BYTES_MAX`."""
 
 ORPHAN_S: Final = 1.0
-"""The drain time once the node has exited. It is short, as no change of access rules would reach
-clients any more, and a supervisor may be waiting for this process before it starts the node
-again."""
+"""The drain time once the node's current process has exited. It is short, because no change of
+access rules would reach clients any more, and a supervisor such as systemd may be waiting for this
+process before it starts the node again.
+"""
 
 FLUSH_S_MAX: Final = 1.0
 """How long the last report may take."""
@@ -61,7 +64,9 @@ FLUSH_S_MAX: Final = 1.0
 FLUSH_POLL_S: Final = 0.002
 
 SETTLED_S: Final = 1.0
-"""The time after which memory is given back; the new process gets the CPU first."""
+"""The delay before unused memory is returned to the kernel, so that the new process gets the CPU
+first.
+"""
 
 log = structlog.get_logger()
 
@@ -80,9 +85,14 @@ def pause(
             offers none.
         counters: returns what this process has counted since its start.
         nursery: runs the reports.
+
+    Returns:
+        The object that reports; None without a `control_socket`.
     """
     handover.pause(plane)
     if control_socket is None:
+        # No process will answer stick-table queries, so claims are refused and look-ups find
+        # nothing.
         plane.table.ask_again(is_unheard=True)
         return None
     earlier = EarlierProcess(plane, control_socket, counters)
@@ -99,31 +109,39 @@ class EarlierProcess:
         control_socket: socket.socket,
         counters: Callable[[], WorkerCounters],
     ) -> None:
-        """Own `control_socket`; see `pause`. The caller runs `plane`."""
-        self._plane = plane
+        """Take ownership of `control_socket`; the arguments are as for `pause`."""
+        self._plane = plane  # The caller runs it.
         self._counters = counters
         self._lingering = StayingConnections(plane)
         self._channel = ControlChannel(control_socket)
         self._next: socket.socket | None = None
-        """The channel to use once this one closes, after a further upgrade."""
+        """The control channel to use once the present one closes, after a further upgrade."""
         self._is_replaced = trio.Event()
         self._has_ended = trio.Event()
         self._since = math.inf
+        """When the handover was completed with connections left; infinite until then."""
         self._paused_at = time.monotonic()
         self._counts: dict[str, Any] | None = None
+        """The packed counters at the last report, from which the next report counts their growth.
+        """
         self._holding: dict[str, Any] | None = None
         """The last report of open connections; None forces a new one."""
         self._is_reviewed = False
+        """Whether a `review` message has arrived on the present channel."""
         self._renew_at = -math.inf
         self._asked: deque[list[tuple[str, ClientCredentials]]] = deque()
-        """The batches of (listener, credentials) that wait for decisions."""
+        """The batches of (listener, credentials) that wait for the current process's decisions. A
+        client's credentials are what access rules know about it.
+        """
         self._has_refusals = False
+        """Whether new decisions may affect open connections, so that these have to be checked."""
         self._scope = trio.CancelScope()
         self._stops = trio.Event()
         self._stop_s = 0.0
 
     def stop(self, within_s: float) -> None:
         """Drain all connections within `within_s`, as in a graceful shutdown."""
+        # If the drain is already running, a second request can only bring the end forward.
         if self._stops.is_set():
             self._scope.deadline = min(self._scope.deadline, trio.current_time() + within_s)
         self._stop_s = within_s
@@ -152,7 +170,7 @@ class EarlierProcess:
                 else:
                     await self._serve_rest()
                 self._scope.cancel()
-        if self._since < math.inf:
+        if self._since < math.inf:  # This process has stayed on for some connections.
             log.info("earlier process exiting", pid=os.getpid())
         self._has_ended.set()
 
@@ -160,6 +178,8 @@ class EarlierProcess:
         """Report the connections that have not moved yet, until the handover is complete."""
         self._report_counters()
         while not self._is_replaced.is_set():
+            # After the first report, skip reports while the channel is busy, so that they do not
+            # pile up.
             if self._channel.is_flushed or self._holding is None:
                 with Contained(PART):
                     self._report_holding(logins=[])
@@ -167,6 +187,7 @@ class EarlierProcess:
                 await self._is_replaced.wait()
 
     async def _serve_rest(self) -> None:
+        """Serve and report the connections that could not move, until the last one has ended."""
         log.info(
             "upgrade: this process keeps the connections that cannot move",
             pid=os.getpid(),
@@ -180,7 +201,7 @@ class EarlierProcess:
         self._nursery.start_soon(run_once, PART, _give_memory_back)
         while not handover.is_empty(self._plane):
             with Contained(PART):
-                self._lingering.send_off()
+                self._lingering.send_off()  # Close HTTP connections after their current requests.
             self._report()
             with trio.move_on_after(REPORT_EVERY_S):
                 await self._plane.clients.wait_empty()
@@ -196,7 +217,11 @@ class EarlierProcess:
                     return
 
     async def _pass_queries(self) -> None:
-        """Send the claims and look-ups of requests to the node, many at a time if it is slow."""
+        """Send the stick-table claims and look-ups of requests to the current process.
+
+        The next message waits until the channel is flushed, so queries are batched if that process
+        is slow.
+        """
         while True:
             queries = await self._plane.table.take_queries()
             self._channel.put("questions", questions=pack_queries(queries))
@@ -216,11 +241,14 @@ class EarlierProcess:
             await self._is_replaced.wait()
             if self._next is None:
                 break
+            # A further upgrade has replaced the current process, so start over with its successor.
             self._channel = ControlChannel(self._next)
             self._next = None
             self._is_reviewed = False
             self._greet()
             self._plane.table.ask_again()
+
+        # No process answers stick-table queries any more, so fail those that are waiting.
         self._plane.table.ask_again(is_unheard=True)
         log.warning("earlier process lost its node; closing its connections", pid=os.getpid())
         self.stop(ORPHAN_S)
@@ -228,6 +256,7 @@ class EarlierProcess:
     # Reports
 
     def _greet(self) -> None:
+        """Introduce this process to the current one, and report everything from scratch."""
         age_s = trio.current_time() - self._since
         self._channel.put("hello", pid=os.getpid(), version=__version__, age_s=age_s)
         self._holding = None
@@ -238,7 +267,8 @@ class EarlierProcess:
 
     def _report(self) -> None:
         if self._channel.is_flushed or self._holding is None:  # Reports must not pile up.
-            # Access depends on this and on `_ask`, so their failure ends the process.
+            # Access control depends on this report and on `_ask`. So they are not `Contained`:
+            # their failure ends the process.
             self._report_holding(logins=list(self._lingering.logins()))
             self._report_counters()
             with Contained(PART):
@@ -249,10 +279,11 @@ class EarlierProcess:
 
     def _report_bugs(self) -> None:
         for part, error, frames, times, last_at in bugs.take():
-            if last_at >= self._paused_at:  # The upgrade has ended the older ones.
+            if last_at >= self._paused_at:  # Bugs from before an upgrade are not carried over.
                 self._channel.put("bug", part=part, error=error, frames=frames, times=times)
 
     def _report_holding(self, *, logins: list[LoginTerms]) -> None:
+        """Report the open connections if they have changed, and the changes of their rooms."""
         listeners = self._lingering.connections()
         backends = self._lingering.backends()
         holding: dict[str, Any] = {"listeners": listeners, "backends": backends, "logins": logins}
@@ -268,24 +299,32 @@ class EarlierProcess:
 
     def _report_counters(self) -> None:
         with Contained(PART):
-            before, self._counts = self._counts, self._counters().pack()
+            before = self._counts
+            self._counts = self._counters().pack()
             if before != self._counts:
                 self._channel.put("counted", counts=growth(before, self._counts))
 
     def _report_sessions(self) -> None:
+        """Report the session keys in use, and schedule the next report before their pins expire."""
         keys = list(self._lingering.sessions().items())
         for start in range(0, len(keys), SESSIONS_AT_A_TIME_MAX):
             self._channel.put("sessions", keys=keys[start : start + SESSIONS_AT_A_TIME_MAX])
-        pause_s = min([RENEW_S_MAX, *(ttl_s / RENEWALS_PER_TTL for _, ttl_s in keys)])
-        self._renew_at = trio.current_time() + pause_s
+        interval_s = min([RENEW_S_MAX, *(ttl_s / RENEWALS_PER_TTL for _, ttl_s in keys)])
+        self._renew_at = trio.current_time() + interval_s
 
     def _ask(self) -> None:
-        """Have the node recheck access for more clients; at the end, disconnect refused ones."""
+        """Have the current process check the next batch of clients against its access rules.
+
+        Once no client is left to check, disconnect those that were refused.
+        """
         if self._asked:
-            return
+            return  # The previous batch is still unanswered.
         if queries := self._lingering.take_queries():
             self._asked.append(queries)
-            self._channel.put("judge", admissions=[(name, each.pack()) for name, each in queries])
+            self._channel.put(
+                "judge",
+                admissions=[(listener, credentials.pack()) for listener, credentials in queries],
+            )
         elif self._has_refusals:
             self._has_refusals = False
             self._lingering.review()
@@ -296,7 +335,8 @@ class EarlierProcess:
         payload = message.payload
         match message.what:
             case "review":
-                # The first review on a channel says whether queries about pins get answers.
+                # The first `review` on a channel says whether the current process answers
+                # stick-table queries. If it does not, fail them.
                 if not (self._is_reviewed or payload.get("answers_questions")):
                     self._plane.table.ask_again(is_unheard=True)
                 self._is_reviewed = True
@@ -306,24 +346,24 @@ class EarlierProcess:
                 note_answers(self._plane.table, payload["answers"])
             case "verdicts":
                 self._note_access_decisions(payload["verdicts"])
-            case "dismiss":
+            case "dismiss":  # Clients with these NTLM-style logins may send no further request.
                 logins = self._lingering.logins()
                 for listener, fingerprint, ref in payload["logins"]:
-                    terms = LoginTerms(listener, fingerprint, BackendRef(*ref))
-                    for client in logins.get(terms, ()):
+                    login = LoginTerms(listener, fingerprint, BackendRef(*ref))
+                    for client in logins.get(login, ()):
                         client.dismiss()
             case "long":
                 self._nursery.start_soon(run_once, PART, self._answer_long, payload)
             case "leave":
                 self._nursery.start_soon(run_once, PART, self._leave, payload)
-            case "surplus":
+            case "surplus":  # A rebalance. The key `websockets` is the count for any kind.
                 refs = (BackendRef(*ref) for ref in payload["backends"])
-                serving = {ref.find(self._plane) for ref in refs}
+                backends = {ref.find(self._plane) for ref in refs}
                 kind = ConnectionKind(payload.get("kind", ConnectionKind.WEBSOCKETS))
                 self._plane.surplus.close(
-                    payload["websockets"], kind, is_serving=serving.__contains__
+                    payload["websockets"], kind, is_serving=backends.__contains__
                 )
-            case "close":
+            case "close":  # The backend is being drained; `upto` says how far that has got.
                 if (backend := BackendRef(*payload["backend"]).find(self._plane)) is not None:
                     keys = frozenset(payload.get("keys", ()))
                     self._plane.backend_closing.close(backend, payload["upto"], keys)
@@ -333,34 +373,39 @@ class EarlierProcess:
                 self._cut_off(BackendRef(*payload["backend"]), tuple(payload["ips"]))
             case "stop":
                 self.stop(payload["within_s"])
-            case "next":
+            case "next":  # Another upgrade has begun.
                 if self._next is not None:
-                    self._next.close()  # That upgrade has failed.
+                    self._next.close()  # The upgrade before it has failed.
                 (self._next,) = message.sockets
             case _:
-                message.close()
+                message.close()  # It may be from a later release, and is ignored.
 
     def _cut_off(self, ref: BackendRef, ips: tuple[str, ...]) -> None:
+        """Reset all connections to these IP addresses of a backend."""
         backend = ref.find(self._plane)
         if backend is not None and self._is_replaced.is_set():
-            # Queued clients must not take the places that become free.
+            # Clients that are queued for the backend must not take the connection slots that become
+            # free.
             self._plane.pools[ref.pool].on_state = None
             backend.set_cut_off(ips)
         name = None if backend is None else backend.name
         self._plane.cut_offs.reset_connections(CutOffServer(ref.pool, name, ref.address, ips))
 
     def _note_access_decisions(self, access_decisions: Sequence[Sequence[Any]]) -> None:
+        """Store the current process's decisions on the oldest batch of clients; ask for more."""
         for (listener, credentials), access_decision in zip(
             self._asked.popleft(), access_decisions, strict=True
         ):
             self._lingering.note_access_decision(listener, credentials, access_decision)
             # A decision begins with (connection admitted, request admitted).
             self._has_refusals = self._has_refusals or not all(access_decision[:2])
-        if self._plane.tunnels.rooms.backend_of:  # Their routes may lead to other pools now.
+        # The routes of rooms (shared sessions) may lead to other pools now.
+        if self._plane.tunnels.rooms.backend_of:
             self._has_refusals = True
         self._ask()
 
     async def _answer_long(self, payload: dict[str, Any]) -> None:
+        """Answer whether a request at the given local addresses lasts for `for_s` seconds."""
         clients = self._plane.clients
         is_busy = await clients.has_requests_for(payload["for_s"], payload["hosts"])
         answer = {"number": payload["number"], "is_busy": is_busy}
@@ -369,7 +414,9 @@ class EarlierProcess:
         self._channel.put("answer", **answer)
 
     async def _leave(self, payload: dict[str, Any]) -> None:
-        hosts, within_s = payload["hosts"], payload["within_s"]
+        """Drain the connections at the given local addresses, or cut them, and then answer."""
+        hosts = payload["hosts"]
+        within_s = payload["within_s"]
         if payload.get("cuts"):
             await address_draining.cut_addresses(self._plane, hosts, delivery_s=within_s)
         else:

@@ -1,6 +1,8 @@
-"""Encodes the pin look-ups and claims that an old process sends to the new one in an upgrade.
+"""Encodes the stick-table queries that an old process sends to the new one in a hot upgrade.
 
-The old process has given up the store. These lists are a part of the `control_channel` protocol:
+The old process has closed its store, but its requests still have to look up pins (entries of the
+stick table) and to claim them (have the cluster agree on a proposal). These lists are a part of the
+`control_channel` protocol; "absent up to" names the last release that does not send a field:
 
     query      [number, verb, key, proposal or nil, epoch or nil]
     proposal   [pool, backend, rule, ttl_s, max_age_s or nil, moved_from, moved_from_epoch,
@@ -8,7 +10,8 @@ The old process has given up the store. These lists are a part of the `control_c
     answer     [number, a pin, or the reason of a refusal, or nil]
     pin        [pool, backend, rule, epoch, rank, stamp_ms, claimer, expires_at, ends_at]
 
-Times of a pin are table time, which is nearly the same in all processes of a machine.
+The times of a pin are by the stick table's clock, which is nearly the same in all processes of a
+machine.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,7 +32,7 @@ from meshlb.wire.messages import Rank
 
 
 def pack_queries(queries: Mapping[int, PinQuery]) -> list[list[Any]]:
-    """Return the result of `PinsDuringUpgrade.take_queries` for a message."""
+    """Pack queries, which are keyed by their numbers, for a message."""
     return [
         [number, verb.value, key, proposal and _pack_proposal(proposal), epoch]
         for number, (verb, key, proposal, epoch) in queries.items()
@@ -47,37 +50,43 @@ def unpack_queries(packed: Sequence[Sequence[Any]]) -> dict[int, PinQuery]:
     """Return the queries that `pack_queries` has packed."""
     return {
         number: PinQuery(PinVerb(verb), key, proposal and _unpack_proposal(key, proposal), epoch)
+        # Fields that a later release may add are ignored.
         for number, verb, key, proposal, epoch, *_ in packed
     }
 
 
 def _unpack_proposal(key: SessionKey, packed: Sequence[Any]) -> Proposal:
-    pool, backend, by, ttl_s, max_age_s, moved_from, epoch, by_hash, *later = *packed, NO_BACKEND
+    # `NO_BACKEND` is appended as the default for a missing `by_hash`. It is empty, so it also reads
+    # as False in the position of a missing `is_shared`.
+    pool, backend, key_source, ttl_s, max_age_s, moved_from, epoch, by_hash, *optional_fields = (
+        *packed,
+        NO_BACKEND,
+    )
     return Proposal(
         key,
         pool,
         backend,
-        KeySource(by),
+        KeySource(key_source),
         ttl_s,
         max_age_s,
         moved_from,
         epoch,
         by_hash=by_hash,
-        is_shared=any(later[:1]),
+        is_shared=any(optional_fields[:1]),
     )
 
 
 async def answer_queries(
     table: PinsDuringUpgrade, queries: Mapping[int, PinQuery]
 ) -> list[list[Any]]:
-    """Put `queries` to `table`, and return all answers for a message."""
-    answers: list[Any] = await answers_of([partial(table.ask, q) for q in queries.values()])
-    return [[number, _pack_answer(each)] for number, each in zip(queries, answers, strict=True)]
+    """Submit `queries` to `table`, wait for all answers, and pack them for a message."""
+    answers: list[Any] = await answers_of([partial(table.ask, query) for query in queries.values()])
+    return [[number, _pack_answer(answer)] for number, answer in zip(queries, answers, strict=True)]
 
 
 def _pack_answer(answer: PinAnswer) -> list[Any] | str | None:
     if not isinstance(answer, Pin):
-        return None if answer is None else str(answer)
+        return None if answer is None else str(answer)  # No pin was found, or a refusal.
     return [
         *(answer.pool, answer.backend, answer.by.value, answer.epoch, answer.rank.value),
         *(answer.stamp_ms, answer.claimer, answer.expires_at, answer.ends_at),
@@ -85,12 +94,15 @@ def _pack_answer(answer: PinAnswer) -> list[Any] | str | None:
 
 
 def note_answers(table: PinsDuringUpgrade, packed: Sequence[Sequence[Any]]) -> None:
-    """Give `table` the result of `answer_queries` in another process."""
+    """Pass to `table` the answers that `answer_queries` has packed in the new process."""
     for number, answer, *_ in packed:
         if isinstance(answer, list):
-            pool, backend, by, epoch, rank, *rest = answer
+            pool, backend, key_source, epoch, rank, *other_fields = answer
+            # The next four fields are `stamp_ms`, `claimer`, `expires_at` and `ends_at`.
             table.note_answer(
-                number, Pin(pool, backend, KeySource(by), epoch, Rank(rank), *rest[:4])
+                number,
+                Pin(pool, backend, KeySource(key_source), epoch, Rank(rank), *other_fields[:4]),
             )
         else:
+            # The answer is None if a look-up has found nothing, and else the reason of a refusal.
             table.note_answer(number, answer and NoQuorumError(answer))

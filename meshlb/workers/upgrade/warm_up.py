@@ -1,9 +1,9 @@
 """Builds and discards a data plane, so that the next one in this process is built quickly.
 
 Validators, regular expressions and constructors are created when they are first used. That takes a
-tenth of a second, and several on a busy machine: too long while a node moves from one process to
-another, and its clients wait. So processes that will take part in that do it in advance. No
-connections are made, and none are accepted.
+tenth of a second, and several times as long on a busy machine, which is too long while clients wait
+for a hot upgrade. So a new main process, and the process from which workers are forked, do it in
+advance. No connections are made, and none are accepted.
 """
 
 import trio
@@ -43,10 +43,12 @@ async def _build_and_discard() -> None:
             table_now=trio.current_time,
             cookie_secrets=(bytes(32),),
             key_secret=bytes(32),
+            # This role runs no health checks, and discards reports of failures.
             role=ProcessRole(probing=lambda pools: ReportedHealth(pools, lambda message: None)),
         )
 
         async def run(*, task_status: trio.TaskStatus[None]) -> None:
+            # The event is never set, so the listener accepts no clients.
             await plane.run(may_listen=trio.Event(), task_status=task_status)
 
         async with trio.open_nursery() as nursery:
