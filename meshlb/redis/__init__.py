@@ -1,6 +1,8 @@
-"""The Redis-compatible side of a node: the messages that clients publish and the keys they share.
+"""The Redis-compatible server of a node: publish and subscribe, and keys that all nodes share.
 
-`clients` has the connections, `protocol` parses and writes their bytes, and `commands` answers
-their requests: by `keys`, `transactions`, `scripts` and `pubsub`. `meshlb.node.redis_service` wires
-all this into a node, and `meshlb.cluster` carries it between members.
+`clients` handles the connections, and `protocol` parses requests and encodes replies. `commands`
+answers the requests, using `keys`, `transactions`, `scripts` and `pubsub`.
+
+`meshlb.node.redis_service` wires all this into a node, and `meshlb.cluster` carries the messages
+and keys between the members of the cluster.
 """

@@ -1,8 +1,10 @@
-"""Splits long work into time slices (*turns*), so that it does not block the node's other tasks.
+"""Splits long work of the Redis server into time slices, so that it does not block other tasks.
 
 An example is a PUBLISH to 100,000 subscribers. `Turns` runs such jobs first in, first out, so every
-subscriber gets publications in one order, and subscriber counts arrive before later messages.
-`TaskPace` and `in_turns` make any other long task yield regularly.
+subscriber gets published messages in the same order, and a node's subscriber counts arrive before
+the messages that it sends later.
+
+`TaskPace` and `in_turns` make any other long task yield to the event loop regularly.
 """
 
 import time
@@ -17,23 +19,31 @@ from meshlb.errors import MeshlbError
 from meshlb.logs.bugs import report_bug
 
 STEPS_PER_TURN: Final = 500
-"""Steps before other tasks get their turn. Most take as long as a message to a subscriber."""
+"""The number of steps in a time slice, after which other tasks run.
+
+Most steps take about as long as sending a message to one subscriber.
+"""
 
 TURN_S_MAX: Final = 0.005
-"""The CPU time after which a turn ends early, as steps with unusual patterns take longer."""
+"""The CPU time after which a time slice ends, even if it has steps left.
+
+Some steps take longer than others, such as matching an unusual subscription pattern.
+"""
 
 BRIEF_STEPS_MAX: Final = 8
+"""The number of steps at which a job is no longer brief; see `BRIEF_S_MAX`."""
 BRIEF_S_MAX: Final = 0.0002
-"""Work that ends within both limits, while no other waits, is not counted as part of a turn.
+"""The time after which a job is no longer brief.
 
+A job that ends within both limits, while no other job is queued, is not charged to the time slice.
 It takes about as long as reading the request or frame that caused it, which has its own limits.
 """
 
 WAITING_MAX: Final = 1_024
-"""Pieces of work that wait for their turn. Beyond it, the first one is completed immediately."""
+"""The most jobs in the queue. Beyond that, the oldest job is run to its end immediately."""
 
 Work = Iterator[None]
-"""A piece of work: it is executed by iterating over it, and each item is a step."""
+"""A job, which is executed by iterating over it. Each item that it yields ends one step."""
 
 T = TypeVar("T")
 
@@ -44,42 +54,53 @@ class Turns:
     def __init__(self) -> None:
         self._waiting: deque[Work] = deque()
         self._left = STEPS_PER_TURN
+        """The number of steps that are left in the current time slice."""
         self._left_s = TURN_S_MAX
+        """The CPU time that is left in the current time slice."""
         self._due = trio.Event()
+        """The event that wakes `run` to start a new time slice."""
         self._measured_at = time.thread_time()
-        """The last reading of the processor time, which bounds what work has taken since."""
+        """The last reading of the thread's CPU time; no job since can have used more than the
+        increase.
+        """
 
     @property
     def is_idle(self) -> bool:
-        """Whether all work is done."""
+        """Whether all jobs are finished."""
         return not self._waiting
 
     def begin(self, work: Work) -> None:
         """Queue `work`, and run the queue now for the rest of the current time slice."""
         self._waiting.append(work)
+
+        # If no other job is queued, try to finish this one as a brief job, which is not charged.
         if len(self._waiting) == 1 and self._left > 0:
-            began = time.perf_counter()  # `thread_time` is a system call.
+            started_at = time.perf_counter()  # `thread_time` would cost a system call.
             try:
                 for steps, _ in enumerate(work, 1):
-                    taken_s = time.perf_counter() - began
-                    if steps == BRIEF_STEPS_MAX or taken_s > BRIEF_S_MAX:
-                        self._left_s -= min(taken_s, time.thread_time() - self._measured_at)
+                    elapsed_s = time.perf_counter() - started_at
+                    if steps == BRIEF_STEPS_MAX or elapsed_s > BRIEF_S_MAX:
+                        # The job is not brief, so charge it to the time slice. The elapsed time
+                        # also includes any time in which this process was not running.
+                        self._left_s -= min(elapsed_s, time.thread_time() - self._measured_at)
                         self._left = self._left - steps if self._left_s > 0 else 0
                         break
                 else:
                     self._waiting.popleft()
                     return
             except Exception:
-                self._due.set()  # The next turn removes the failed job.
+                self._due.set()  # The next time slice removes the failed job.
                 raise
+
+        # If the queue is too long, finish its oldest jobs now, regardless of the time slice.
         while len(self._waiting) > WAITING_MAX:
             for _ in self._waiting.popleft():
                 pass
         self._work()
 
     async def run(self) -> None:
-        """Continue the waiting work, turn after turn, until cancelled."""
-        self._due.set()  # A call that has failed may have left jobs.
+        """Run the queued jobs, one time slice after another, until cancelled."""
+        self._due.set()  # If an earlier call of `run` has failed, it may have left jobs behind.
         while True:
             await self._due.wait()
             self._due = trio.Event()
@@ -88,28 +109,30 @@ class Turns:
             self._work()
 
     def _work(self) -> None:
-        began = time.thread_time()
-        until = began + self._left_s
+        """Run queued jobs until none is left, or the time slice is used up."""
+        started_at = time.thread_time()
+        cpu_deadline = started_at + self._left_s
         while self._waiting and self._left > 0:
             try:
                 for _ in self._waiting[0]:
                     self._left -= 1
-                    if self._left <= 0 or time.thread_time() > until:
+                    if self._left <= 0 or time.thread_time() > cpu_deadline:
                         self._left = 0
                         break
                 else:
                     self._waiting.popleft()
-            except Exception:  # It ends only this job, which need not be the caller's.
+            except Exception:
+                # Drop only the failed job. It may belong to another client than the caller's.
                 report_bug("Redis server")
                 self._waiting.popleft()
         self._measured_at = time.thread_time()
-        self._left_s -= self._measured_at - began
+        self._left_s -= self._measured_at - started_at
         if self._left <= 0:
             self._due.set()
 
 
 class Pending(ABC):
-    """Something outside of this process for which long work waits, between two of its steps."""
+    """Something outside this process, such as a Lua script, that a job waits for between steps."""
 
     @abstractmethod
     async def wait(self) -> None:
@@ -121,19 +144,23 @@ class Pending(ABC):
 
 
 class TaskPace:
-    """Makes a task that works for long yield to others regularly."""
+    """Makes a long-running task yield to the event loop at the end of each time slice."""
 
     def __init__(self) -> None:
-        self._until = time.perf_counter() + TURN_S_MAX  # This clock costs less than `thread_time`.
+        # `perf_counter` costs less than `thread_time`.
+        self._until = time.perf_counter() + TURN_S_MAX
 
     async def step(self) -> None:
-        """Let other tasks run, if this turn has lasted long enough."""
+        """Let other tasks run if the current time slice is used up."""
         if time.perf_counter() > self._until:
             await trio.lowlevel.checkpoint()
             self._until = time.perf_counter() + TURN_S_MAX
 
     async def after(self, step: Pending | None) -> None:
-        """Let other tasks run after a step, or wait for whatever the step needs."""
+        """Pause after a step: wait for `step`, which is what the work needs next.
+
+        If it is None, only let other tasks run, and only if the time slice is used up.
+        """
         if step is None:
             await self.step()
         else:
@@ -142,13 +169,13 @@ class TaskPace:
 
 
 async def in_turns(steps: Generator[Pending | None, None, T]) -> T:
-    """Run `steps`, with turns for other tasks between them, and return their result."""
+    """Run the generator `steps` to its end, in time slices, and return its result."""
     pace = TaskPace()
     try:
         while True:
             await pace.after(next(steps))
-    except StopIteration as end:
-        result: T = end.value
+    except StopIteration as stop:
+        result: T = stop.value
         return result
     finally:
         steps.close()
@@ -157,16 +184,16 @@ async def in_turns(steps: Generator[Pending | None, None, T]) -> T:
 async def for_each(
     items: Collection[T], work: Callable[[T], Awaitable[None]], *, at_a_time: int
 ) -> None:
-    """Call `work` for each item, with `at_a_time` calls at the same time.
+    """Call `work` for each item, with at most `at_a_time` calls running concurrently.
 
     Raises:
-        MeshlbError: one call has failed; no further one was started after that.
+        MeshlbError: a call has failed; no further call was started after that.
     """
-    waiting = iter(items)
+    remaining_items = iter(items)
     errors: list[MeshlbError] = []
 
-    async def do_next() -> None:
-        for item in waiting:
+    async def run_worker() -> None:
+        for item in remaining_items:
             try:
                 await work(item)
             except MeshlbError as error:
@@ -176,12 +203,12 @@ async def for_each(
 
     async with trio.open_nursery() as nursery:
         for _ in range(min(at_a_time, len(items))):
-            nursery.start_soon(do_next)
+            nursery.start_soon(run_worker)
     if errors:
         raise errors[0]
 
 
 def slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    """Yield `items` in slices that fit into one turn each."""
+    """Yield `items` in batches, each small enough to be processed in one time slice."""
     for start in range(0, len(items), STEPS_PER_TURN):
         yield items[start : start + STEPS_PER_TURN]

@@ -1,7 +1,9 @@
-"""Estimates when the unread requests of a Redis client with TLS arrived, for `liveness`.
+"""Estimates when the unread requests of a Redis client with TLS arrived.
 
-The kernel knows only when the last bytes came, and these may be the client's close_notify. So this
-module regularly notes which sockets are empty: an unread request must have arrived after that.
+`liveness` needs that time to tell whether the client has given up waiting for a reply. The kernel
+knows only when the last bytes arrived, and with TLS these may be the client's close_notify instead
+of a request. So this module regularly notes which sockets are empty: an unread request must have
+arrived after its socket was last empty.
 """
 
 import math
@@ -17,13 +19,17 @@ POLL_S: Final = 0.1
 
 
 class Arrivals:
-    """The sockets of one server; without any, it does not wake the process."""
+    """Tracks when each TLS socket of one server last had no unread bytes.
+
+    While there are no such sockets, it does not wake the process.
+    """
 
     def __init__(self) -> None:
         self._poll: select.epoll | None = None
         self._sockets = 0
         self._has_sockets = trio.Event()
         self._checked_at = -math.inf
+        """The time of the last poll, at which the sockets that are not in `_unread` were empty."""
         self._unread: dict[int, float] = {}
         """For each descriptor with unread bytes at the last poll: when it was last seen empty."""
 
@@ -31,7 +37,7 @@ class Arrivals:
         """Watch a socket until `remove`, or raise `OSError`."""
         self._poll = self._poll or select.epoll()
         self._poll.register(descriptor, select.EPOLLIN)
-        self._unread[descriptor] = -math.inf
+        self._unread[descriptor] = -math.inf  # It has not been seen empty yet.
         self._sockets += 1
         self._has_sockets.set()
 
@@ -42,22 +48,27 @@ class Arrivals:
         self._sockets -= 1
         if not self._sockets:
             self._poll.close()
-            self._poll, self._has_sockets = None, trio.Event()
+            self._poll = None
+            self._has_sockets = trio.Event()
 
     def empty_at(self, descriptor: int) -> float:
         """Return when the socket was last seen to be empty, on trio's clock."""
         return self._unread.get(descriptor, self._checked_at)
 
     async def run(self) -> None:
-        """Look at the sockets while there are any, until cancelled."""
+        """Poll the sockets regularly while there are any, until cancelled."""
         while True:
             await self._has_sockets.wait()
             await alarms.repeat(self._check)
 
     def _check(self) -> float | None:
+        """Note which sockets are not empty; return the time to the next poll, or None to stop."""
         if self._poll is None:
             return None
         now = trio.current_time()
-        self._unread = {each: self.empty_at(each) for each, _ in self._poll.poll(0, self._sockets)}
+        self._unread = {
+            descriptor: self.empty_at(descriptor)
+            for descriptor, _ in self._poll.poll(0, self._sockets)
+        }
         self._checked_at = now
         return POLL_S

@@ -1,28 +1,29 @@
 """Reads the requests of one Redis client, runs them, and keeps the replies in order.
 
-Most requests concern one key. The reactor reads them, and writes their replies as soon as the
-outcome is known, without switching to a task. A request of any other kind waits until those before
-it are answered. If it does not have to wait for anything else, it runs immediately, so that the
-requests of several clients run in the order of their arrival: a client that subscribes gets what
-another client publishes right afterwards. All other requests are handed to the task of the
-connection.
+Most requests concern one key. They are handled in callbacks of the reactor (the node's epoll loop),
+which write each reply as soon as the outcome is known, without switching to a trio task.
 
-A subscriber that does not read is disconnected, as Redis does it. A client that does not read its
+A request of any other kind waits until those before it are answered. If it does not have to wait
+for anything else, it runs immediately, so that the requests of several clients run in the order of
+their arrival: a client that subscribes gets what another client publishes right afterwards. All
+other requests are handed to the connection's task.
+
+A subscriber that does not read is disconnected, as in Redis. A client that does not read its
 replies gets no further ones. Neither delays other clients.
 
-`on_event` reads bytes, `_parse_request` gives each request one of three forms, and `_begin_all`
-starts it:
+`on_event` reads bytes, `_parse_request` gives each request one of three executable forms, and
+`_begin_all` starts it:
 
-    CommandPlan  on keys. A SET, for example, enters the `Pipeline`, and is submitted to consensus;
-                 `_on_outcome` stores the reply, and `_advance` sends those that are next in order
-    Call         on no key, such as PUBLISH: `_run_now` answers it
-    Work         an async function, as for BLPOP: the task runs it in `_serve`
+    CommandPlan  a command on keys. A SET, for example, enters the `Pipeline`, and is submitted to
+                 consensus. `_on_outcome` stores the reply, and `_advance` sends it in order.
+    Call         a command on no key, such as PUBLISH. `_run_now` answers it.
+    Work         an async function, as for BLPOP. The task runs it in `_serve`.
 
 The first two are named tuples, so `isinstance(request, tuple)` means "can start without the task".
 
 The `Outbox` writes the replies, the `ConnectionDrain` chooses when to disconnect the client
-gracefully, and the `ConnectionTally` counts for the access log. To *park* a client is to leave its
-open socket and its state to the next process in an upgrade.
+gracefully, and the `ConnectionTally` counts for the access log. In a hot upgrade, a client is
+parked: its open socket and its state are set aside for the node's next process to take over.
 """
 
 import contextlib
@@ -89,17 +90,19 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTlsStream
 
 OUTBOX_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The most bytes queued for a subscriber; beyond it, it is disconnected, as with Redis."""
+"""The most bytes queued for a subscriber; beyond that, the client is disconnected, as in Redis."""
 
 ARGUMENTS_MAX: Final = 256 * 1024
-"""The most arguments of a request; more end the connection. It is this high because a client renews
-all its subscriptions at once after a reconnect."""
+"""The most arguments of a request; more end the connection.
+
+The limit is this high because a client renews all its subscriptions at once after a reconnect.
+"""
 
 REQUEST_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 64 * 1024
-"""Size of one request; a larger one ends the connection."""
+"""The maximum size of one request; a larger request ends the connection."""
 
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
-"""Size of a request before the client has given the password; a larger one ends the connection."""
+"""The maximum size of a request before the login; a larger request ends the connection."""
 
 UNAUTHENTICATED_S: Final = 10.0
 """How long a client may take to give the password before it is disconnected.
@@ -111,55 +114,64 @@ REQUEST_LIMITS: Final = RequestLimits(ARGUMENTS_MAX, REQUEST_BYTES_MAX)
 UNAUTHENTICATED_LIMITS: Final = RequestLimits(16, UNAUTHENTICATED_BYTES_MAX)
 
 REQUESTS_PER_TURN_MAX: Final = 64
-"""Requests of one client that are answered before other tasks get their turn."""
+"""The most requests of one client that are handled in a time slice, before other tasks run."""
 
 WAITS_PER_READ: Final = 2
-"""How many of the PUBLISH requests of one read wait until the reactor has served other clients.
+"""How many PUBLISH requests from one socket read wait until the reactor has served other clients.
 
-Waiting lets an earlier SUBSCRIBE of another client run first. The first PUBLISH waits for the
-current batch. The others may have arrived after that began, so together they wait for the next.
+Waiting lets an earlier SUBSCRIBE of another client run first. The first PUBLISH waits for the end
+of the reactor's current batch of events. The others may have arrived after that batch began, so
+together they wait for the next batch.
 """
 
 CLOSE_TIMEOUT_S: Final = 5.0
 """How long a client may take to finish sending, read the last reply, and disconnect."""
 
 ORPHANED_S_MAX: Final = 2.0
-"""How long requests still begin on a broken connection; later they could undo new writes."""
+"""How long after the client's last data its requests are still started on a broken connection.
+
+A request that ran later could undo what the client has since written on a new connection.
+"""
 
 PEEK_S: Final = 5.0
-"""How often to check whether a blocked client is gone, if it has sent more requests."""
+"""How often to check if a client in a blocking command is gone, once it has sent more requests."""
 
 READ_BYTES: Final = 16 * 1024
-"""How much is parsed before others get their turn: it may be thousands of arguments."""
+"""The size of one socket read, which may hold thousands of arguments to parse without yielding."""
 
 UNAUTHENTICATED_READ_BYTES: Final = 64 * 1024
-"""How much is read at a time from an unauthenticated client, which may send only little.
+"""The size of one socket read before the login, which is more than such a client may send.
 
-Bytes that are unread when the connection ends could cost the client the last reply, which says why.
+If bytes are unread when the connection ends, the kernel resets it, and the client could lose the
+last reply, which says why it was disconnected.
 """
 
 AHEAD_BYTES_MAX: Final = 1024 * 1024
 """The most bytes read ahead while earlier requests are unanswered; more wait in the kernel."""
 
 RECENT_READS_MAX: Final = 4_096
+"""The most entries in `_recent_reads`."""
 RECENT_READ_BYTES_MAX: Final = 256
-"""Number of requests in `_recent_reads`, and the size of the longest one."""
+"""The size of the longest request whose plan is kept in `_recent_reads`."""
 
 _recent_reads: dict[bytes, CommandPlan] = {}
-"""Plans of read-only requests, by their bytes: clients read the same sessions again and again."""
+"""The plans of recent read-only requests, keyed by the raw bytes of the request.
+
+Applications read the same sessions again and again, and a hit saves parsing the request.
+"""
 
 
 class Connection:
-    """The connection of one client.
+    """The connection of one Redis client.
 
     Attributes:
         address: the client's IP address; empty if the connection was reset before it was accepted.
         client: the state that the client's commands have set, such as its login and subscriptions.
-        drain: disconnects the client gracefully, or parks it.
+        drain: disconnects the client gracefully, or parks it for the next process in an upgrade.
         is_finished: the client has all replies, and the connection is shut down or parked.
-        parked: the connection for another process to take over; None if it has ended.
-        tally: the numbers for the access log.
-        tls: the stream if it is encrypted; such a connection cannot move to another process.
+        parked: the socket and state for the next process to take over; None unless it was parked.
+        tally: the counts of bytes and commands for the access log.
+        tls: the stream if it is encrypted, else None. A TLS connection cannot be handed over.
     """
 
     def __init__(
@@ -180,6 +192,7 @@ class Connection:
         self._reactor = reactor
         self._counters = counters
         self._unauthenticated = unauthenticated
+        """The connections that have not logged in; at its limit, a new one evicts the oldest."""
         self._prepare_socket(pulse)
         self.client = ClientState(
             hub,
@@ -196,11 +209,12 @@ class Connection:
         self.is_finished = False
         self.parked: ParkedClient | None = None
         self._scope = trio.CancelScope()
+        """The scope in which the whole connection runs; cancelling it disconnects the client."""
         self._blocking_scope = trio.CancelScope()
-        """Scope in which a blocking command waits."""
+        """The scope in which a blocking command, such as BLPOP, waits."""
         self._auth_timeout = trio.CancelScope()
         self._auth_deadline = 0.0
-        """Time by which the client has to give the password."""
+        """The time by which the client has to give the password."""
         self._prepare_requests()
         self._outbox = Outbox(
             self,
@@ -220,18 +234,19 @@ class Connection:
             has_tls=self.tls is not None,
         )
 
-    def _prepare_socket(self, pulse: StallDetector) -> None:
+    def _prepare_socket(self, stall_detector: StallDetector) -> None:
+        """Set up the socket and the check whether the client still waits, with or without TLS."""
         stream = self._stream
         self.tls: RedisTlsStream | None = None
         self._sock: trio.socket.SocketType | socket.socket
         if isinstance(stream, trio.SocketStream):
             self._sock = stream.socket
-            self._liveness = ClientLiveness(stream.socket, pulse)
+            self._liveness = ClientLiveness(stream.socket, stall_detector)
         else:
             self.tls = stream
             self._sock = stream.channel
             self._liveness = TlsClientLiveness(
-                stream.channel, pulse, self._has_tls_ended, lambda: stream.asked_at
+                stream.channel, stall_detector, self._has_tls_ended, lambda: stream.asked_at
             )
         self._descriptor = self._sock.fileno()
         self._is_tls_read_scheduled = False
@@ -240,32 +255,36 @@ class Connection:
         """Set up what the reactor and the task share to read requests and answer them in order."""
         self._reader = RequestReader(UNAUTHENTICATED_LIMITS)
         self._is_reading = False
-        """Whether the reactor reads what the client sends."""
+        """Whether the socket is registered with the reactor, which then calls `on_event`."""
         self._pipeline = Pipeline()
         self._has_more = False
-        """Whether the last read filled its buffer, so that there is probably more."""
+        """Whether the last socket read filled its buffer, so that the kernel probably has more."""
         self._ahead_bytes = 0
-        """Bytes that were read since all requests were last answered."""
+        """The bytes that were read since all requests were last answered."""
         self._next: CommandPlan | Call | Work | None = None
-        """The next request in executable form, if it has already been read."""
+        """The next request in executable form, if it has been parsed but not yet started."""
         self._is_submitting = False
-        """Whether `Keyspace.ask` is running, which may report a refusal before it returns."""
+        """Whether `Keyspace.ask` is running, which may report an error before it returns."""
         self._is_advance_scheduled = False
         self._waits_left = WAITS_PER_READ
-        """How many more PUBLISH requests of the latest read wait for other clients' requests."""
+        """How many more PUBLISH requests of the latest read have to wait for other clients."""
         self._has_yielded = False
-        """Whether the next request, a PUBLISH, has already waited for other clients' requests."""
+        """Whether the next request is a PUBLISH that has already waited for other clients."""
         self._is_task_active = True
-        """Whether the task of the connection writes the next reply, or the client is gone."""
+        """Whether the connection's task writes the next reply, or the client is gone.
+
+        The reactor's callbacks send no replies and start no requests meanwhile.
+        """
         self._work: Work = self._leave
+        """The work that the task runs next, once `_has_work` is set."""
         self._has_work = trio.Event()
         self._task_request: Request = []
-        """The last request that needed a task."""
+        """The last request that needed the task; in an upgrade, the next process may repeat it."""
 
     def restore(self, state: dict[str, Any]) -> None:
         """Take over a client from another process, before `run`; see `upgrade.client_handover`."""
-        self._reader.limits = REQUEST_LIMITS
-        self._reader.add(restore(self.client, state))
+        self._reader.limits = REQUEST_LIMITS  # Only clients that have logged in are handed over.
+        self._reader.add(restore(self.client, state))  # That returns the client's unparsed input.
 
     def use_passwords(self, digests: tuple[bytes, ...]) -> None:
         """Accept the passwords with these digests from now on; without any, require none."""
@@ -273,7 +292,7 @@ class Connection:
         self._lift_limits_after_login()
 
     def send(self, encoded: bytes) -> None:
-        """Queue a message for the client; disconnect it if too much is queued."""
+        """Queue a pub/sub message for the client; disconnect it if too much is queued."""
         if self._outbox.size_bytes + len(encoded) <= OUTBOX_BYTES_MAX:
             self._outbox.queue(encoded)
         elif not self._scope.cancel_called:
@@ -282,17 +301,21 @@ class Connection:
             self._scope.cancel()
 
     def cut(self) -> None:
-        """End the connection immediately, whatever is under way."""
+        """End the connection immediately, even in the middle of a command."""
         self.tally.note_end(EndedBy.NODE)
         self._scope.cancel()
 
     @property
     def owes_bytes(self) -> bool:
-        """Whether the connection is open, and its client has yet to acknowledge something."""
+        """Whether the connection is open, and has sent bytes that TCP has not seen acknowledged."""
         return self._sock.fileno() >= 0 and unacked_bytes(self._sock) > 0
 
     def cut_for_move(self) -> None:
-        """Like `cut`, but reset the connection if a FIN would wait until the address has left."""
+        """End the connection like `cut`, because its floating IP address is moving to another node.
+
+        If bytes are unacknowledged, send a TCP reset: a FIN would wait behind them until the
+        address has left.
+        """
         self.cut()
         if self.owes_bytes:
             disconnect(self._sock.fileno())
@@ -304,12 +327,15 @@ class Connection:
 
     async def run(self) -> None:
         """Serve the client until it leaves, its connection breaks, or it is cut off."""
+        # Consensus calls this before it starts a change, and skips it if the client has given up.
         ASKER.set(self._liveness.is_waiting)
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._write)
                     await self._serve()
+
+                    # No more requests are served. The writer gets a limited time to finish.
                     self.tally.note_end(EndedBy.NODE if self.client.has_to_go else EndedBy.CLIENT)
                     await self.client.unsubscribe_all()
                     nursery.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT_S
@@ -325,7 +351,8 @@ class Connection:
         await self._outbox.run(self.client)
         await self._stream.send_eof()
         self.is_finished = True
-        # To close a socket with unread bytes resets the connection, and loses the last reply.
+        # Discard further input: closing a socket with unread bytes would reset the connection, and
+        # the client could lose the last reply.
         while await self._stream.receive_some(UNAUTHENTICATED_READ_BYTES):
             pass
 
@@ -338,7 +365,8 @@ class Connection:
     async def close(self) -> None:
         """Release the socket and the subscriptions, also in a cancelled task; `run` does so too."""
         self._unauthenticated.discard(self._scope.cancel)
-        with trio.CancelScope(shield=True):  # This yields after every few hundred names.
+        # Unsubscribing yields after every few hundred names, and must not be cancelled halfway.
+        with trio.CancelScope(shield=True):
             try:
                 await self.client.unsubscribe_all()
             finally:
@@ -346,20 +374,26 @@ class Connection:
                 await self._stream.aclose()
 
     async def _wait_until_gone(self) -> None:
-        """Wait until the client disconnects or has to go, during a blocking command."""
+        """Wait, during a blocking command, until the client disconnects or the node drains it."""
         stream = self._stream
         with trio.CancelScope() as self._blocking_scope, contextlib.suppress(OSError):
             if self.client.has_to_go or self._outbox.is_broken:
                 return
+
             if isinstance(stream, trio.SocketStream):
-                while await stream.socket.recv(1, socket.MSG_PEEK):  # It has sent more.
+                # Peeking returns no bytes at the end of the stream. If the client has sent further
+                # requests, they hide that end, so poll the kernel's TCP state instead.
+                while await stream.socket.recv(1, socket.MSG_PEEK):
                     if not self._liveness.is_reachable():
                         return
                     await trio.sleep(PEEK_S)
                 return
+
+            # With TLS, `has_ended` reads ahead to look for the client's close_notify.
             while not stream.has_ended():
-                with trio.move_on_after(PEEK_S):  # `ClientLiveness` may read the end first.
-                    if not stream.may_read_ahead:
+                # `ClientLiveness` may read the close_notify first, so do not wait indefinitely.
+                with trio.move_on_after(PEEK_S):
+                    if not stream.may_read_ahead:  # The buffer is full; poll the TCP state.
                         if not self._liveness.is_reachable():
                             return
                         await trio.sleep_forever()
@@ -377,33 +411,37 @@ class Connection:
         self._blocking_scope.cancel()
 
     def park(self, unparsed: bytes) -> None:
-        """Leave the open connection to the next process, which begins by parsing `unparsed`."""
+        """Stop serving the client, and keep its socket and state for the next process in `parked`.
+
+        `unparsed` is the input that the next process has to parse first.
+        """
         self.stop_reading()
-        self._is_task_active = True
+        self._is_task_active = True  # This keeps the reactor's callbacks from doing anything more.
         self.is_finished = True
-        sock = socket.socket(fileno=os.dup(self._descriptor))
+        sock = socket.socket(fileno=os.dup(self._descriptor))  # `close` closes the original.
         tally = self.tally.pack()
         self.parked = ParkedClient(sock, state_of(self.client, unparsed) | tally)
         self._scope.cancel()
 
     def end_if_silent(self) -> None:
-        """End the connection, unless the client has just sent something."""
+        """End the connection; but if the client has just sent something, answer that instead."""
         if self._receive():
             self._begin_all()
             return
         self.is_finished = True
-        with contextlib.suppress(OSError):  # Immediately, before it sends more.
+        with contextlib.suppress(OSError):  # Send the FIN now, before the client sends more.
             self._sock.shutdown(socket.SHUT_WR)
         self._run_in_task(self._leave)
 
     # Requests that need a task -----------------------------------------------------------
 
     async def _serve(self) -> None:
-        """Answer requests until the client leaves or ends its side."""
+        """Run the requests that need this task, until the client leaves or closes its side."""
         if not self.client.is_authenticated:
             self._auth_deadline = trio.current_time() + UNAUTHENTICATED_S
-            self._reactor.schedule(self, self._auth_deadline)
+            self._reactor.schedule(self, self._auth_deadline)  # It will call `check_deadline`.
             self._unauthenticated.add(self._scope.cancel)
+
         with self._auth_timeout:
             while not self.client.is_leaving:
                 self._lift_limits_after_login()
@@ -412,7 +450,7 @@ class Connection:
                     await self._outbox.queue_and_wait(await work())
                     if not self._pipeline:
                         await self._answer_all()
-                except NoReplyError:
+                except NoReplyError:  # A blocking command was interrupted, and has changed nothing.
                     self._park_if_repeatable()
                     return
                 except RequestError as error:
@@ -421,8 +459,8 @@ class Connection:
                     return
 
     def _park_if_repeatable(self) -> None:
-        """Leave a request that has ended without a reply to the next process, if possible."""
-        if self._next is not None:  # A later request has been parsed already.
+        """Park the client, if the next process can repeat its interrupted blocking command."""
+        if self._next is not None:  # A later request is already parsed, and would be lost.
             return
         encoded = self.drain.request_to_repeat(self._task_request)
         if encoded is not None:
@@ -436,9 +474,14 @@ class Connection:
             self._unauthenticated.discard(self._scope.cancel)
 
     def check_deadline(self, now: float) -> float | None:
-        """Stop waiting for the password, unless a request that came in time is still unanswered."""
+        """Disconnect a client that has not logged in by the deadline; the reactor calls this.
+
+        Returns:
+            When to check again, or None if no further check is needed.
+        """
         if self.client.is_authenticated:
             return None
+        # A request that came in time may still be unanswered, and may be the login.
         if self._is_task_active and now < self._auth_deadline + UNAUTHENTICATED_S:
             return now
         self.tally.note_end(EndedBy.TIMEOUT)
@@ -446,7 +489,7 @@ class Connection:
         return None
 
     async def _next_work(self) -> Work:
-        """Let the reactor answer requests until one needs this task."""
+        """Let the reactor answer requests until one needs this task, and return that work."""
         self._has_work = trio.Event()
         self._is_task_active = False
         try:
@@ -458,23 +501,23 @@ class Connection:
         return self._work
 
     async def _answer_all(self) -> None:
-        """Answer the requests that have arrived, up to one that needs no task."""
-        for number in itertools.count(2):  # `_serve` has answered the first one.
+        """Answer further requests that have arrived, for as long as they need this task."""
+        for answered_count in itertools.count(2):  # `_serve` has answered the first one.
             if self.client.is_leaving:
                 return
             self._lift_limits_after_login()  # Larger requests may have come with the password.
             request = self._peek_request()
-            if request is None or isinstance(request, tuple):
+            if request is None or isinstance(request, tuple):  # A tuple needs no task.
                 return
             self._next = None
             await self._outbox.queue_and_wait(await request())
-            if number % REQUESTS_PER_TURN_MAX == 0:
+            if answered_count % REQUESTS_PER_TURN_MAX == 0:
                 await trio.lowlevel.checkpoint()
 
     # Requests that need no task ----------------------------------------------------------
 
     def _start_reading(self) -> None:
-        """Have the reactor read from the client, unless the next process is going to do that."""
+        """Have the reactor read from the client, unless it is about to be handed over."""
         if not (self._is_reading or (self.drain.departure and self.drain.awaits_handover)):
             self._is_reading = True
             self._reactor.register(self._descriptor, self.on_event)
@@ -487,13 +530,14 @@ class Connection:
         return chunk
 
     def _has_tls_ended(self) -> bool:
+        """Read ahead to see whether the client has closed TLS, and schedule what was read."""
         assert self.tls is not None
         has_ended = self.tls.has_ended()
         self._read_tls_buffer_soon()
         return has_ended
 
     def _read_tls_buffer_soon(self) -> None:
-        """Have `on_event` called for what TLS has read ahead, which the reactor cannot see."""
+        """Schedule `on_event` for input that the TLS stream has buffered, unseen by epoll."""
         if self.tls is not None and self.tls.has_unread and not self._is_tls_read_scheduled:
             self._is_tls_read_scheduled = True
             self._reactor.call_after_batch(self._read_tls_buffer)
@@ -505,7 +549,7 @@ class Connection:
             self._read_tls_buffer_soon()
 
     def stop_reading(self) -> None:
-        """Leave further requests in the kernel."""
+        """Stop reading from the client, so that further requests stay in the kernel's buffer."""
         if self._is_reading:
             self._is_reading = False
             self._reactor.unregister(self._descriptor)
@@ -515,54 +559,65 @@ class Connection:
         self._scope.cancel()
 
     def on_event(self, event: int) -> None:
-        """Handle what the client has sent, or that it is gone."""
+        """Read and start requests; the reactor calls this on input, and on a disconnect."""
         if self._next is not None:
-            self.stop_reading()  # Further requests can wait in the kernel.
+            self.stop_reading()  # A request is still waiting; further ones stay in the kernel.
         elif self._receive():
             self._begin()
 
     def _begin(self) -> None:
-        """Start what has arrived: usually a single request on one key, with no other pending."""
+        """Start the requests that have just been read.
+
+        This is a shortcut for the usual case: a single request on one key, with no other pending.
+        All other cases go to `_begin_all`.
+        """
         is_busy = self._pipeline or self._outbox.size_bytes or self.drain.departure is not None
-        plan = None if is_busy else self._peek_request()
-        if isinstance(plan, Call) and not self._may_run_call(plan):
-            return  # `_advance_after_batch` runs it.
-        if not isinstance(plan, CommandPlan) or not self._reader.is_between:
+        request = None if is_busy else self._peek_request()
+        if isinstance(request, Call) and not self._may_run_call(request):
+            return  # It is a deferred PUBLISH, which `_advance_after_batch` runs.
+        if not isinstance(request, CommandPlan) or not self._reader.is_between:
             self._begin_all()
             return
+
         self._next = None
         self._ahead_bytes = 0
-        reply = self._reply_at_once(plan) if plan.may_overlap else None
+        # If the request only reads, this node may be able to answer it without consensus.
+        reply = self._reply_at_once(request) if request.may_overlap else None
         if reply is None:
-            self._pipeline.add(plan)
+            self._pipeline.add(request)
             self._submit_all()
         else:
             self._outbox.send_now(reply)
 
     def _receive(self) -> bool:
-        """Read what the client has sent; return whether there was anything."""
+        """Read from the socket once; return whether there were bytes, or the end of the stream."""
         if self.drain.departure and self.drain.awaits_handover:
-            return False
-        size_bytes = READ_BYTES if self.client.is_authenticated else UNAUTHENTICATED_READ_BYTES
+            return False  # The node's next process will read the input.
+
+        buffer_bytes = READ_BYTES if self.client.is_authenticated else UNAUTHENTICATED_READ_BYTES
         try:
-            chunk = os.read(self._descriptor, size_bytes) if self.tls is None else self._read_tls()
+            chunk = (
+                os.read(self._descriptor, buffer_bytes) if self.tls is None else self._read_tls()
+            )
         except (BlockingIOError, InterruptedError):
             return False
         except OSError:
             chunk = b""  # A broken connection ends like one that the client has closed.
+
         if self.drain.departure is not None:
             self.drain.departure.asked()
-        read_bytes = len(chunk)
-        self._has_more = read_bytes >= size_bytes
+        chunk_bytes = len(chunk)
+        self._has_more = chunk_bytes >= buffer_bytes
         self._waits_left = WAITS_PER_READ
-        self._ahead_bytes += read_bytes
-        self.tally.received_bytes += read_bytes
+        self._ahead_bytes += chunk_bytes
+        self.tally.received_bytes += chunk_bytes
+
         if not chunk:
             self._next = self._leave
-        elif read_bytes <= RECENT_READ_BYTES_MAX and self._reader.is_between:
-            # If these bytes are exactly a read that was planned lately, they need no parsing.
-            cached = _recent_reads.get(chunk)
-            self._next = cached if cached is not None and self.client.may_read else None
+        elif chunk_bytes <= RECENT_READ_BYTES_MAX and self._reader.is_between:
+            # If these bytes are exactly a recent read-only request, reuse its plan without parsing.
+            cached_plan = _recent_reads.get(chunk)
+            self._next = cached_plan if cached_plan is not None and self.client.may_read else None
         if self._next is None:
             self._reader.add(chunk)
         elif chunk:  # A cached plan skips `_parse_request`, which counts all other commands.
@@ -577,20 +632,30 @@ class Connection:
         return self._next
 
     def _parse_request(self) -> CommandPlan | Call | Work | None:
-        """Take the next complete request from the reader, and return its executable form."""
+        """Take the next complete request from the reader, and return its executable form.
+
+        That is a `CommandPlan` for a command on keys, a `Call` for a command on no key that can
+        start at once, or `Work` for the task. None means that no complete request has arrived.
+        """
         try:
             request = self._reader.next()
         except RequestError as error:
             return partial(_raise, error)  # `_serve` reports it, behind the earlier replies.
         if request is None:
             return None
+
         if self.client.may_have_lost_scripts and calls_unknown_script(request):
-            # A client that has loaded the script does not expect NOSCRIPT, least of all within a
-            # transaction. It loads its scripts again on a new connection.
+            # The script was lost in an upgrade. A client that has loaded it does not expect
+            # NOSCRIPT, least of all within a transaction. So disconnect the client: it loads its
+            # scripts again on a new connection.
             self.tally.note_end(EndedBy.NODE)
             return self._leave
+
+        # A drain may wait for the client's locks. So note requests with the length of a
+        # `SET … NX`, and during a drain all requests, since they may release a lock.
         if len(request) in LOCKING or self.drain.departure is not None:
             self.drain.locks.note(self.client.keyspace, request)
+
         call = call_of(self.client, request)
         if not isinstance(call, ErrorReply):
             self._counters.commands += 1
@@ -601,27 +666,37 @@ class Connection:
                 return call
             self._task_request = request
             return partial(answer, self.client, call)
-        encoded = self._reader.small
-        if plan.may_overlap and encoded is not None and len(encoded) <= RECENT_READ_BYTES_MAX:
-            cache(_recent_reads, encoded, plan, RECENT_READS_MAX)
+
+        # Cache the plan of a short read-only request by its bytes, where `_receive` finds it.
+        raw_request = self._reader.small
+        if (
+            plan.may_overlap
+            and raw_request is not None
+            and len(raw_request) <= RECENT_READ_BYTES_MAX
+        ):
+            cache(_recent_reads, raw_request, plan, RECENT_READS_MAX)
         return plan
 
     def _begin_all(self) -> None:
         """Start all requests that have arrived, up to one that has to wait."""
         replies: list[bytes] = []
-        unread_bytes = self._outbox.size_bytes
-        count = 0
-        until = time.perf_counter() + TURN_S_MAX
+        unsent_bytes = self._outbox.size_bytes  # Includes the `replies`, as they are collected.
+        started_count = 0
+        slice_ends_at = time.perf_counter() + TURN_S_MAX
         if not self._pipeline:
             self._ahead_bytes = 0
-        while isinstance(request := self._peek_request_until(until), tuple) and (
-            count < REQUESTS_PER_TURN_MAX and unread_bytes <= UNREAD_BYTES_MAX
+
+        # Start requests that need no task (tuples), until the time slice ends or the client has
+        # too many replies to read.
+        while isinstance(request := self._peek_request_until(slice_ends_at), tuple) and (
+            started_count < REQUESTS_PER_TURN_MAX and unsent_bytes <= UNREAD_BYTES_MAX
         ):
             if isinstance(request, Call):
                 # A request without a key waits until all those before it are answered.
                 if self._pipeline or not self._may_run_call(request):
                     break
-                self._outbox.send_now(b"".join(replies))  # Messages that it sends come after them.
+                # The command may itself send messages to this client, so earlier replies go first.
+                self._outbox.send_now(b"".join(replies))
                 self._next = None
                 reply = self._run_now(request)
                 if not isinstance(reply, bytes):
@@ -630,50 +705,64 @@ class Connection:
                 replies = [reply]
                 if request.command.is_last:  # PUBLISH: queue the reply behind the message.
                     self._outbox.queue(replies.pop())
-                unread_bytes += len(reply)
+                unsent_bytes += len(reply)
             elif (
                 request.may_overlap
                 and not self._pipeline
                 and (read_reply := self._reply_at_once(request)) is not None
             ):
+                # The request only reads, and this node could answer it without consensus.
                 self._next = None
                 replies.append(read_reply)
-                unread_bytes += len(read_reply)
+                unsent_bytes += len(read_reply)
             elif self._pipeline.has_room and self._ahead_bytes <= AHEAD_BYTES_MAX:
                 self._next = None
                 self._pipeline.add(request)
             else:
                 break  # The pipeline is full, or too much has been read ahead.
             # Running out of time ends the time slice, just as the limit on requests does.
-            count = REQUESTS_PER_TURN_MAX if time.perf_counter() > until else count + 1
+            started_count = (
+                REQUESTS_PER_TURN_MAX if time.perf_counter() > slice_ends_at else started_count + 1
+            )
+
         if replies:
             self._outbox.send_now(b"".join(replies))
-        if request is None or count < REQUESTS_PER_TURN_MAX:
+        # If the time slice has ended with requests left, they join the pipeline before it is
+        # submitted in a later slice.
+        if request is None or started_count < REQUESTS_PER_TURN_MAX:
             self._submit_all()
+
+        # Arrange how to continue, depending on what has ended the loop.
         if request is None:  # All requests that have arrived were started.
             self._start_reading()
             if self.drain.departure is not None:
                 self.drain.note_reply()
         elif self._outbox.size_bytes > UNREAD_BYTES_MAX:
             pass  # The outbox calls `advance_soon` once the client has read.
-        elif count == REQUESTS_PER_TURN_MAX or unread_bytes > UNREAD_BYTES_MAX:
+        elif started_count == REQUESTS_PER_TURN_MAX or unsent_bytes > UNREAD_BYTES_MAX:
             self.advance_soon()  # Other clients are served first.
         elif not self._pipeline and not isinstance(request, tuple):
+            # The request needs the task, and all requests before it are answered.
             self._next = None
             self._run_in_task(request)
 
-    def _peek_request_until(self, until: float) -> CommandPlan | Call | Work | None:
-        """Like `_peek_request`, but read more until that time, to fill a non-empty pipeline."""
+    def _peek_request_until(self, deadline: float) -> CommandPlan | Call | Work | None:
+        """Return the next request like `_peek_request`, reading more from the socket if that helps.
+
+        It reads only to fill a pipeline that is not empty, and only up to `deadline`, on the
+        clock of `time.perf_counter`.
+        """
         while (request := self._peek_request()) is None:
-            is_over = not self._pipeline or time.perf_counter() > until
-            if is_over or not self._has_more or not self._receive():
+            stop_filling = not self._pipeline or time.perf_counter() > deadline
+            if stop_filling or not self._has_more or not self._receive():
                 break
         return request
 
     def _may_run_call(self, call: Call) -> bool:
         """Return whether `call` may run now; if not, have it retried after the reactor's batch.
 
-        Only a PUBLISH has to wait: see `WAITS_PER_READ`.
+        Only a PUBLISH or SPUBLISH has to wait, so that an earlier SUBSCRIBE of another client runs
+        first: see `WAITS_PER_READ`.
         """
         may_run = self._has_yielded or not (call.command.is_last and self._waits_left)
         self._has_yielded = not may_run
@@ -683,15 +772,21 @@ class Connection:
         return may_run
 
     def _run_now(self, call: Call) -> bytes | Work:
-        """Return the reply to a request that concerns no key, or the work that produces it."""
+        """Run a command on no key; return its encoded reply, or `Work` that produces it."""
         reply = run_now(self.client, call)
         dialect = self.client.dialect
-        if type(reply) is not int and isinstance(reply, Awaitable):  # That check is slow.
+        # Checking for `Awaitable` is slow, so skip it for an int, such as the reply to PUBLISH.
+        if type(reply) is not int and isinstance(reply, Awaitable):
             return partial(_write_late, reply, dialect)
+        # A long reply is encoded by the task, in time slices.
         return written(reply, dialect) or partial(write, reply, dialect)
 
     def _reply_at_once(self, plan: CommandPlan) -> bytes | None:
-        """Return the reply to a read if this node is certain of the current value, else None."""
+        """Return the encoded reply to a read-only request, from this node's copy of the key.
+
+        Returns None if the node is not certain of the current value, or if the reply needs the
+        task.
+        """
         assert self.client.keyspace is not None
         outcome = self.client.keyspace.at_once(plan.steps[0])
         reply = None if outcome is None else self._reply(plan, outcome)
@@ -701,16 +796,17 @@ class Connection:
         """Submit all requests of the pipeline that may run now."""
         while self._outbox.size_bytes <= UNREAD_BYTES_MAX and (batch := self._pipeline.begin()):
             step = batch[0].plan.steps[0] if len(batch) == 1 else _combined(batch)
-            if step.change is several_keys:
+            if step.change is several_keys:  # This marks a change that needs a transaction.
                 self._leave_to_task(batch)
                 self.advance_soon()
             else:
                 self._submit(batch, step)
 
     def _submit(self, batch: Sequence[PendingReply], step: KeyEdit) -> None:
-        """Pass `step`, which stands for the requests in `batch`, to the keyspace."""
+        """Pass `step`, which stands for all requests in `batch`, to the keyspace for consensus."""
         assert self.client.keyspace is not None
         self._is_submitting = True
+        # Consensus calls this before it starts the change, and skips it if the client has given up.
         token = ASKER.set(self._liveness.is_waiting)
         self.client.keyspace.ask(step, partial(self._on_outcome, batch))
         ASKER.reset(token)
@@ -719,27 +815,30 @@ class Connection:
     def _on_outcome(
         self, batch: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
     ) -> None:
-        """Send the replies to the requests in `batch`, with others that are ready by now."""
+        """Record the outcome of the requests in `batch`, and send all replies that are ready."""
         try:
             self._set_replies(batch, outcome)
+            # Continue after the reactor's batch if other requests are in flight, whose replies may
+            # be ready by then, or if this call comes from within `_submit`.
             if self._pipeline.is_idle and not self._is_submitting:
                 self._advance()
             else:
                 self.advance_soon()
-        except Exception:  # The caller has other clients to answer.
+        except Exception:  # Do not let a bug reach the caller, which has other clients to answer.
             abort_after_bug(self)
 
     def _set_replies(
         self, batch: Sequence[PendingReply], outcome: KeyOutcome | NeedsTask | Exception
     ) -> None:
         """Give each request of `batch` its part of `outcome`, or leave them all to the task."""
-        is_refused = len(batch) > 1 and isinstance(outcome, CommandError)
-        if isinstance(outcome, NeedsTask) or is_refused:
+        # If a combined change fails as a whole, some of its requests may still succeed separately.
+        has_batch_failed = len(batch) > 1 and isinstance(outcome, CommandError)
+        if isinstance(outcome, NeedsTask) or has_batch_failed:
             self._leave_to_task(batch)
         elif len(batch) == 1 or isinstance(outcome, Exception):
             for pending in batch:
                 self._pipeline.answer(pending, self._reply(pending.plan, outcome))
-        else:
+        else:  # The reply to a combined change is a list with one reply for each request.
             assert isinstance(outcome.reply, list)
             events = outcome.events
             for pending, reply in zip(batch, outcome.reply, strict=True):
@@ -755,6 +854,8 @@ class Connection:
             work = b""  # The work of the first request sends the replies of all.
 
     async def _carry_out(self, plans: Sequence[CommandPlan]) -> bytes:
+        """Execute `plans` and send their replies; this is `Work` with no reply left over."""
+
         async def send_replies(replies: Sequence[Reply]) -> None:
             encoded = [await write(reply, self.client.dialect) for reply in replies]
             await self._outbox.queue_and_wait(b"".join(encoded))
@@ -771,14 +872,16 @@ class Connection:
         elif isinstance(outcome, Exception):
             return partial(_raise, outcome)
         else:
+            # These are keyspace notifications for subscribers, such as `set` or `del`.
             if outcome.events:
                 assert self.client.keyspace is not None
                 self.client.keyspace.announce(plan.steps[0].key, outcome.events)
             reply = reply_of(plan, [outcome.reply])
+        # A long reply is encoded by the task, in time slices.
         return written(reply, dialect) or partial(write, reply, dialect)
 
     def advance_soon(self) -> None:
-        """Send replies and start waiting requests after the reactor's current batch."""
+        """Send replies and start waiting requests after the reactor's current batch of events."""
         if not self._is_advance_scheduled:
             self._is_advance_scheduled = True
             self._reactor.call_after_batch(self._advance_after_batch)
@@ -789,12 +892,16 @@ class Connection:
             self._advance()
 
     def _run_deferred_publish(self) -> bool:
-        """Run the PUBLISH that has waited; return False if there may be more to do than that."""
+        """Run the deferred PUBLISH, as a shortcut for the case that nothing else is pending.
+
+        Returns False, without running it, if there may be more to do; `_advance` handles that.
+        """
         is_busy = (
             self._outbox.size_bytes or self.drain.departure is not None or not self._is_reading
         )
         if is_busy or not self._reader.is_between:
             return False
+
         call = self._next
         self._next = None
         self._has_yielded = False
@@ -823,19 +930,19 @@ class Connection:
 
     @property
     def _is_idle(self) -> bool:
-        """Whether all replies are sent, and the reactor reports further requests."""
+        """Whether no request is pending or buffered, and the reactor is watching for the next."""
         has_input = self._next is not None or not self._reader.is_between
         return self._is_reading and not has_input and not self._pipeline
 
     def _run_in_task(self, work: Work) -> None:
-        """Let the connection's task run `work`; the reactor stops reading until it is idle."""
+        """Have the connection's task run `work`; nothing is read until the task is idle again."""
         self._is_task_active = True
         self.stop_reading()
         self._work = work
         self._has_work.set()
 
     async def _leave(self) -> bytes:
-        """Note that the client has ended its side."""
+        """Mark the client as leaving, which ends `_serve`; this is `Work` without a reply."""
         self.client.is_leaving = True
         return b""
 
@@ -845,11 +952,16 @@ async def _write_late(reply: Awaitable[Reply], dialect: ReplyDialect) -> bytes:
 
 
 async def _raise(error: Exception) -> NoReturn:
+    """Raise `error` in the connection's task, when this is run there as `Work`."""
     raise error
 
 
 def _combined(batch: Sequence[PendingReply]) -> KeyEdit:
-    """Return one step for several requests; its change is `several_keys` if it needs a task."""
+    """Return one step that makes the changes of all requests in `batch`.
+
+    Unless they concern just one key, its change is `several_keys`, which marks it as needing a
+    transaction, and so the task.
+    """
     key = batch[0].key
     changes = [pending.plan.steps[0].change for pending in batch]
     is_one_key = several_keys not in changes and all(pending.key == key for pending in batch)

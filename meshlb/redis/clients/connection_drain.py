@@ -1,8 +1,10 @@
-"""Chooses the moment at which one Redis connection is closed, or parked for an upgrade.
+"""Chooses the moment at which one Redis connection is closed, or parked for a hot upgrade.
 
-The server calls `ask_to_go` and `go_at_pause` until the connection is finished, and the connection
-reports each reply to `note_reply`. `draining` explains which moments are safe. Its `ClientExit`,
-here called `way`, says where the client can continue.
+Parking sets the open socket and the client's state aside for the node's next process.
+
+The server calls `ask_to_go` and `go_at_pause` repeatedly until the connection is finished, and the
+connection reports each reply to `note_reply`. The module `draining` explains which moments are
+safe. Its `ClientExit` says whether the client has to reconnect, or can be handed over.
 """
 
 from typing import Protocol
@@ -31,11 +33,13 @@ class DrainedConnection(Protocol):
 
 
 class ConnectionDrain:
-    """Disconnects one client between its commands, or leaves it to the next process.
+    """Disconnects one client between its commands, or hands it over to the next process.
 
     Attributes:
-        departure: set once the node has decided to disconnect the client or to hand it over.
-        locks: the locks that the client may hold; the connection shows it the requests.
+        departure: the progress of the drain; None until the node has decided to disconnect the
+            client or to hand it over.
+        locks: the locks (`SET … NX`) that the client may hold; the connection reports the
+            client's requests to it.
     """
 
     def __init__(
@@ -57,57 +61,69 @@ class ConnectionDrain:
         self.departure: ClientDeparture | None = None
         self.locks = Locks()
 
-    # Questions of the server -------------------------------------------------------------
+    # Queried by the server ---------------------------------------------------------------
 
     @property
     def rebalance_rank(self) -> tuple[bool, int]:
-        """The order of a rebalance: oldest first, but clients that use blocking commands last."""
+        """The sort key that decides which clients a rebalance disconnects first.
+
+        The oldest clients come first, but clients that use blocking commands come last.
+        """
         return self._client.has_waited, self._client.number
 
     @property
     def may_reconnect(self) -> bool:
-        """Whether the client would lose nothing with its connection, and was not asked to go."""
-        is_going = self.departure is not None or self._client.is_leaving
-        return not (is_going or self._holds_state or self._client.has_subscriptions)
+        """Whether the client would lose no state by reconnecting, and is not already leaving."""
+        is_leaving = self.departure is not None or self._client.is_leaving
+        return not (is_leaving or self._holds_state or self._client.has_subscriptions)
 
-    def is_held_up(self, way: ClientExit) -> bool:
-        """Return whether the connection can neither move nor end until the client does something.
+    def is_held_up(self, mode: ClientExit) -> bool:
+        """Return whether the client has to act before it can be handed over or disconnected.
 
-        The client has to read, to send the rest of a large request, or to end its transaction.
+        It has to read its replies, to send the rest of a large request, or to end its transaction.
         """
         if self._connection.is_finished:
             return False
         is_idle = not self._connection.is_answering
-        is_unfinished = not self._reader.is_between or self._holds_state
+        is_mid_operation = not self._reader.is_between or self._holds_state
         return bool(self._outbox.size_bytes) or (
-            is_idle and is_unfinished and self._bytes_to_hand_over(way) is None
+            is_idle and is_mid_operation and self._bytes_to_hand_over(mode) is None
         )
 
     # Steps of a drain --------------------------------------------------------------------
 
-    def ask_to_go(self, way: ClientExit) -> ClientDeparture:
-        """Start to disconnect the client, and end the wait of its blocking command."""
+    def ask_to_go(self, mode: ClientExit) -> ClientDeparture:
+        """Start to drain the client, unless that has begun, and return the progress of the drain.
+
+        This also ends the wait of a blocking command such as BLPOP.
+        """
         if self.departure is None:
-            # A TLS connection cannot move, so at best its client reconnects.
-            possible_way = min(way, ClientExit.BACK) if self._has_tls else way
-            self.departure = ClientDeparture(self._liveness.silent_s(), possible_way)
+            # A TLS connection cannot be handed over, so at best its client reconnects.
+            possible_mode = min(mode, ClientExit.BACK) if self._has_tls else mode
+            self.departure = ClientDeparture(self._liveness.silent_s(), possible_mode)
             self._outbox.on_sent = self.note_reply
             self._client.has_to_go = True
             self._connection.interrupt_blocking_command()
             if self.awaits_handover:
                 self._connection.stop_reading()
-        if way is ClientExit.ELSEWHERE:  # The client may reach no node at which to release a lock.
+        # A client that cannot reconnect here may reach no node at which to release its locks. So
+        # find out which it still holds, to wait for them.
+        if mode is ClientExit.ELSEWHERE:
             self.locks.poll()
         return self.departure
 
     def let_stay(self) -> None:
-        """Cancel a disconnect that `ask_to_go(ClientExit.BACK)` has started."""
+        """Cancel a drain that `ask_to_go(ClientExit.BACK)` has started."""
         self.departure = None
         self._outbox.on_sent = None
         self._client.has_to_go = False
 
     def go_at_pause(self) -> None:
-        """Once all replies are sent, park the client for an upgrade, or close it if it pauses."""
+        """Park the client for an upgrade if possible, or else disconnect it if it is pausing.
+
+        Nothing happens while a reply is still due. A client is not disconnected here while it is in
+        a transaction or holds a lock.
+        """
         assert self.departure is not None
         if self._has_pending_output or self._connection.is_finished:
             return
@@ -124,6 +140,9 @@ class ConnectionDrain:
         if self.awaits_handover:
             self.go_at_pause()
             return
+
+        # A client that uses blocking commands, such as a job queue's worker, usually sends the
+        # next one right away, so the drain does not wait for it to pause.
         closes_now = departure.skips_pause or self._client.has_waited
         if closes_now and not self._is_busy and (departure.is_forced or not self._holds_state):
             self._connection.end_if_silent()
@@ -138,23 +157,25 @@ class ConnectionDrain:
         return can_move(self._client, self.departure.way)
 
     def request_to_repeat(self, request: Request) -> bytes | None:
-        """Return the interrupted `request`, encoded for the next process to run it again.
+        """Return the interrupted blocking `request`, encoded for the next process to run it again.
 
-        Returns None unless that has the same effect as if the request had arrived there.
+        Returns None unless running it again has the same effect as if the request had first arrived
+        at that process.
         """
         if self.departure is None or not self._reader.is_between or self._outbox.size_bytes:
             return None
-        if b"$" in request:  # It stands for the end of a stream now; later it would skip entries.
+        # In XREAD, `$` means the present end of a stream. Run again later, it would skip entries.
+        if b"$" in request:
             return None
         encoded = resp.array([*map(resp.bulk, request)])
         return encoded if can_move(self._client, self.departure.way, encoded) else None
 
-    def _bytes_to_hand_over(self, way: ClientExit) -> bytes | None:
-        """Return the partial request to hand over in an upgrade; None if the client cannot move."""
+    def _bytes_to_hand_over(self, mode: ClientExit) -> bytes | None:
+        """Return the unparsed input for the next process; None if no handover is possible."""
         if self._has_tls:
             return None
         unparsed = self._reader.begun(STATE_BYTES_MAX)
-        return unparsed if unparsed is not None and can_move(self._client, way, unparsed) else None
+        return unparsed if unparsed is not None and can_move(self._client, mode, unparsed) else None
 
     # Reasons to wait ---------------------------------------------------------------------
 
@@ -165,11 +186,12 @@ class ConnectionDrain:
 
     @property
     def _has_pending_output(self) -> bool:
-        """Whether a reply or message is still due."""
+        """Whether a reply or a published message is still due."""
         is_subscribed = self._client.has_subscriptions
         return bool(
             self._connection.is_answering
             or self._outbox.size_bytes
+            # A queued job of the hub may still deliver a message to this subscriber.
             or (is_subscribed and not self._client.hub.turns.is_idle)
         )
 

@@ -6,10 +6,10 @@ it was executed, and its application gets an error. Redis has no message that as
 leave. So a connection is closed when every request is answered, and at a moment at which the client
 is unlikely to send another one:
 
-- a moment after a reply: a client that sends a follow-up request has done so by then, and others
-  take longer;
+- a few milliseconds after a reply: a client that sends a follow-up request has done so by then,
+  and other clients take longer until their next request;
 - when the client has sent nothing for a while;
-- right behind a reply, if the client never pauses, and for all clients once little time is left.
+- immediately after a reply, if the client never pauses, or if little time is left for the drain.
 """
 
 import math
@@ -19,9 +19,10 @@ from typing import Final
 import trio
 
 FOLLOWED_UP_S, NEXT_S = 0.003, 0.006
-"""The window after a reply in which a client is disconnected.
+"""The start and the end of the window after a reply in which a client is disconnected.
 
-Later than that, a client that sends requests with a regular pause might just send the next one.
+Before the start, the client might still send a follow-up request. After the end, a client that
+sends requests at regular intervals might be just about to send the next one.
 """
 
 QUIET_S: Final = 0.1
@@ -31,46 +32,50 @@ FOLLOW_UPS_MAX: Final = 32
 """After this many back-to-back requests, the drain stops waiting for the client to pause."""
 
 GRACEFUL_FRACTION, FORCED_FRACTION = 0.5, 0.8
-"""Fractions of the drain's time limit at which it becomes more forceful.
+"""The fractions of the drain's time limit at which the drain becomes more forceful.
 
-After the first, every client is disconnected right behind a reply. After the second, so is a client
-that has begun a transaction or holds a lock: at least no command is cut off.
+After the first, clients are disconnected immediately after a reply, without waiting for a pause.
+After the second, so is a client that has begun a transaction or holds a lock: at least no command
+is cut off.
 """
 
 
 class ClientExit(IntEnum):
-    """Where a drained client continues. Higher values preserve more of its state."""
+    """How a drained client continues. Higher values preserve more of its state."""
 
     ELSEWHERE = auto()
-    """It cannot connect here again, only to another node."""
+    """The client cannot connect here again, only to another node."""
     BACK = auto()
-    """It can reconnect to the same address, which this or another node will be serving."""
+    """The client can reconnect to the same address, which this or another node will be serving."""
     ALONG = auto()
-    """Another process of this node can take over the connection."""
+    """The node's next process can take over the connection, in a hot upgrade."""
     ALONG_SUBSCRIBED = auto()
-    """That process can take over its subscriptions, too."""
+    """The next process can take over the client's subscriptions, too."""
     ALONG_COMPLETE = auto()
-    """That process can take over its transaction and the cached scripts, too."""
+    """The next process can take over the client's transaction and the cached scripts, too."""
 
 
 class ClientDeparture:
-    """The state of one client since this node decided to disconnect it.
+    """Tracks the pauses of a client that is being drained, to find a safe moment to disconnect it.
 
     Attributes:
-        skips_pause: the client is disconnected right behind a reply.
+        skips_pause: the client is disconnected immediately after a reply, not at its next pause.
         is_forced: the client is disconnected even within a transaction or while it holds a lock.
-        way: how the client can continue.
+        way: whether the client has to reconnect, or can be handed over.
     """
 
     __slots__ = ("_answered_at", "_follow_ups", "_quiet_since", "is_forced", "skips_pause", "way")
 
-    def __init__(self, silent_s: float, way: ClientExit = ClientExit.BACK) -> None:
-        """`silent_s` is how long the client has sent nothing."""
-        self.way = way
+    def __init__(self, silent_s: float, mode: ClientExit = ClientExit.BACK) -> None:
+        """Start to track a client that has sent nothing for `silent_s`."""
+        self.way = mode
         self._quiet_since = trio.current_time() - silent_s
+        """The time of the last request or reply."""
         self._answered_at = -math.inf
         self._follow_ups = 0
-        self.skips_pause = self.is_forced = False
+        """The number of requests in a row that the client has sent without a pause."""
+        self.skips_pause = False
+        self.is_forced = False
 
     def asked(self) -> None:
         """Note that the client has sent something."""
@@ -84,14 +89,14 @@ class ClientDeparture:
         """Note that the client has been sent a reply."""
         self._answered_at = self._quiet_since = trio.current_time()
 
-    def note_time(self, elapsed: float) -> None:
-        """Note which fraction (0 to 1) of the time limit for all clients has passed."""
-        self.skips_pause = self.skips_pause or elapsed > GRACEFUL_FRACTION
-        self.is_forced = elapsed > FORCED_FRACTION
+    def note_time(self, elapsed_fraction: float) -> None:
+        """Note which fraction (0 to 1) of the drain's time limit has passed."""
+        self.skips_pause = self.skips_pause or elapsed_fraction > GRACEFUL_FRACTION
+        self.is_forced = elapsed_fraction > FORCED_FRACTION
 
     @property
     def is_at_pause(self) -> bool:
         """Whether the client is unlikely to send a request at this moment."""
         now = trio.current_time()
-        is_after_reply = FOLLOWED_UP_S <= now - self._answered_at <= NEXT_S
-        return is_after_reply or now >= self._quiet_since + QUIET_S
+        is_in_reply_window = FOLLOWED_UP_S <= now - self._answered_at <= NEXT_S
+        return is_in_reply_window or now >= self._quiet_since + QUIET_S

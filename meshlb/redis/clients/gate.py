@@ -14,18 +14,18 @@ REFUSALS: Final = {
     Reason.RATE_LIMIT: "ERR too many new connections from this address; try again later",
     Reason.NOT_TLS: "ERR this port requires TLS; use rediss://, or redis-cli --tls",
 }
-"""The error that a client gets before it is disconnected."""
+"""The error that a refused client gets before it is disconnected, for each reason."""
 
 
 class ClientGate(Protocol):
-    """Admits and logs Redis connections. A `client` is an IP address; empty if unknown."""
+    """Admits and logs Redis connections. Each `client` is an IP address; empty if it is unknown."""
 
     def has_place_for(self, client: str) -> bool:
-        """Return whether `from` and `not_from` allow the client."""
+        """Return whether the options `from` and `not_from` allow the client's address."""
         ...
 
     def is_within_rate(self, client: str) -> bool:
-        """Count a new connection, and return whether `limit` allows it."""
+        """Count a new connection, and return whether the rate limit (option `limit`) allows it."""
         ...
 
     def log(self, line: ConnectionLine) -> None:

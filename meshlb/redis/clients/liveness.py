@@ -2,8 +2,9 @@
 
 A client that gets no reply in time goes to another node, and writes there. Meanwhile its request to
 this node may still be in the kernel's buffer, because this process stalled (was frozen or
-starved of CPU), or may wait for a majority. If it were executed late, it would undo the newer
-write. So before a value is changed, this module asks the kernel whether the client is still there.
+starved of CPU), or may be waiting for a majority of the nodes. If it were executed late, it would
+undo the newer write. So before a value is changed, this module asks the kernel whether the client
+is still there.
 
 While this process is stalled, the kernel notices clients that close their side, but not clients
 whose machine fails. So when the process resumes, the kernel sends a keepalive probe to every
@@ -33,40 +34,42 @@ read the replies.
 """
 
 BEAT_S: Final = 0.5
-"""How often a server reads the clock, to notice that it stalled."""
+"""How often the `StallDetector` reads the clock, to notice that the process has stalled."""
 
 STALL_S: Final = 2.0
 """A gap this long between two clock readings means that the process was stalled."""
 
 AFTER_STALL_S: Final = 60.0
-"""How long after a stall there may be abandoned requests from before it."""
+"""How long after a stall there may still be abandoned requests from before the stall."""
 
 KEEPALIVE_S: Final = 15
 """The kernel probes a client that has been silent for this long."""
 
 PROBE_NOW_S: Final = 1
-"""Keepalive time that makes the kernel probe a client immediately.
+"""The keepalive idle time that makes the kernel probe a client immediately.
 
-This works for every client that has been silent for longer.
+This works for every client that has been silent for longer than this.
 """
 
 ANSWER_S: Final = 0.25
-"""How long clients have to answer these probes.
+"""How long clients have to answer the keepalive probes that follow a stall.
 
-Changes usually wait that long after a stall. One that was being computed when the process
-stopped cannot wait, so the process blocks for the answer, at most once for each stall.
+Changes of values usually wait that long after a stall anyway. A change that was being computed when
+the process stopped cannot wait, so the whole process blocks until the client answers, at most once
+for each stall.
 """
 
 ANSWER_POLL_S: Final = 0.002
+"""How often the process checks for the answer to a probe while it blocks."""
 
 KERNEL_CLOCK_ERROR_S: Final = 0.03
-"""How much two of the kernel's reports of one moment may differ: its ticks last up to 10 ms."""
+"""How much two kernel reports of the same moment may differ, since a tick lasts up to 10 ms."""
 
 _ESTABLISHED, _CLOSE_WAIT = 1, 8
-"""States of a connection: both sides are open; the client has closed its side."""
+"""The kernel's TCP states for "both sides are open" and "the client has closed its side"."""
 
 _TCP_INFO: Final = struct.Struct("=B51xII")
-"""The state, and how many milliseconds ago data and any packet arrived; see tcp(7)."""
+"""The fields `tcpi_state`, `tcpi_last_data_recv` and `tcpi_last_ack_recv` (in ms); see tcp(7)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +96,7 @@ def has_given_up(tcp: TcpInfo) -> bool:
     if tcp.state == _ESTABLISHED:
         return False
     if tcp.state == _CLOSE_WAIT:
+        # The last packet was the FIN, so this is the time from the last request to the close.
         return tcp.data_s - tcp.packet_s >= GAVE_UP_S
     return tcp.data_s >= GAVE_UP_S  # The kernel does not say when the connection broke.
 
@@ -100,31 +104,38 @@ def has_given_up(tcp: TcpInfo) -> bool:
 class ClientLiveness:
     """Tells whether one client still waits for the reply to its last request."""
 
-    def __init__(self, sock: trio.socket.SocketType | socket, stalls: "StallDetector") -> None:
+    def __init__(
+        self, sock: trio.socket.SocketType | socket, stall_detector: "StallDetector"
+    ) -> None:
         self._sock = sock
-        self._stalls = stalls
+        self._stalls = stall_detector
         self._has_given_up: bool | None = None
-        """The result when the client was first found to have closed its side.
+        """Whether the client had given up when it was first found to have closed its side.
 
-        It is kept, because a client that still reads acknowledges every further reply.
+        It is None until then. The first result is kept, because a client that still reads
+        acknowledges every further reply, which would make its FIN seem later than it was.
         """
-        stalls.add(self)
+        stall_detector.add(self)
 
     def _tcp_info(self) -> TcpInfo:
         return read_tcp_info(self._sock)
 
     def is_waiting(self) -> bool:
-        """Return whether the client's request may still be executed."""
+        """Return whether the client still waits, so that its request may still be executed."""
         self._stalls.beat()
         try:
             tcp = self._tcp_info()
-            while (is_too_late := self._stalls.is_too_late(tcp)) and self._stalls.await_answers():
+            # If the client seems gone since a stall, give it time to answer the keepalive probe.
+            while (is_abandoned := self._stalls.is_too_late(tcp)) and self._stalls.await_answers():
                 tcp = self._tcp_info()
-        except OSError:  # The connection was closed in the meantime.
+        except OSError:
+            # The socket was closed in the meantime. The request may run only if the client is
+            # known to have closed its side without giving up.
             return self._has_given_up is False
+
         if tcp.state != _ESTABLISHED and self._has_given_up is None:
             self._has_given_up = has_given_up(tcp)
-        return not self._has_given_up and not is_too_late
+        return not self._has_given_up and not is_abandoned
 
     def probe(self) -> None:
         """Have the kernel probe the client's machine now; `read_tcp_info` shows the answer."""
@@ -139,7 +150,7 @@ class ClientLiveness:
             self._sock.setsockopt(IPPROTO_TCP, TCP_KEEPIDLE, idle_s)
 
     def silent_s(self) -> float:
-        """Return how long ago the client has sent data."""
+        """Return how long ago the client last sent data; infinity if the socket is closed."""
         try:
             return read_tcp_info(self._sock).data_s
         except OSError:
@@ -151,7 +162,7 @@ class ClientLiveness:
             tcp = self._tcp_info()
         except OSError:
             return False
-        if tcp.state == _CLOSE_WAIT:
+        if tcp.state == _CLOSE_WAIT:  # A client that has only half-closed may still be reading.
             return not has_given_up(tcp)
         return tcp.state == _ESTABLISHED
 
@@ -159,37 +170,53 @@ class ClientLiveness:
 class TlsClientLiveness(ClientLiveness):
     """The liveness of a client with TLS, whose close_notify looks like a request to the kernel.
 
-    Once the client has closed, its last request is therefore taken to be as old as it can be.
+    Once the client has closed, the kernel's time of the last data is therefore of no use. The last
+    request is then assumed to have arrived at the earliest time that is possible.
     """
 
     def __init__(
         self,
         sock: socket,
-        stalls: "StallDetector",
+        stall_detector: "StallDetector",
         has_ended: Callable[[], bool],
         asked_at: Callable[[], float],
     ) -> None:
-        super().__init__(sock, stalls)
+        """Watch the client on `sock`.
+
+        Args:
+            has_ended: returns whether the client has closed TLS.
+            asked_at: returns the earliest time at which the last request can have arrived.
+        """
+        super().__init__(sock, stall_detector)
         self._has_ended = has_ended
         self._asked_at = asked_at
         self._latest_data_between = -math.inf, -math.inf
+        """The earliest and the latest time at which the most recent data can have arrived."""
         self._earlier_data_at = -math.inf
-        """The arrival time of data known to be a request, not close_notify, as more followed."""
+        """The arrival time of data that was a request and not close_notify, since more data
+        followed.
+        """
 
     def _tcp_info(self) -> TcpInfo:
+        """Return the connection's state as the kernel would report it without TLS."""
         has_ended = self._has_ended()
-        before = trio.current_time()
+        before_read = trio.current_time()
         tcp = super()._tcp_info()
         now = trio.current_time()
+
+        # If new data has arrived since the last call, the data before it was not a close_notify.
         earliest, latest = self._latest_data_between
-        if before - tcp.data_s > latest + KERNEL_CLOCK_ERROR_S:
+        if before_read - tcp.data_s > latest + KERNEL_CLOCK_ERROR_S:
             self._earlier_data_at = earliest
-            self._latest_data_between = before - tcp.data_s, now - tcp.data_s
+            self._latest_data_between = before_read - tcp.data_s, now - tcp.data_s
         if tcp.state == _ESTABLISHED and not has_ended:
             return tcp
+
+        # The client has closed. Report its close_notify like a FIN, and not as data.
         state = _CLOSE_WAIT if tcp.state == _ESTABLISHED else tcp.state
-        closed_s = min(tcp.data_s, tcp.packet_s)  # Data alone may not renew `packet_s`.
-        return TcpInfo(state, now - max(self._asked_at(), self._earlier_data_at), closed_s)
+        closed_ago_s = min(tcp.data_s, tcp.packet_s)  # Data alone may not renew `packet_s`.
+        request_age_s = now - max(self._asked_at(), self._earlier_data_at)
+        return TcpInfo(state, request_age_s, closed_ago_s)
 
 
 def _since_boot() -> float:
@@ -197,30 +224,37 @@ def _since_boot() -> float:
 
 
 class StallDetector:
-    """Notices that this process, or its machine, stalled; one per server."""
+    """Notices that this process has stalled, or that its machine was suspended.
+
+    After a stall, it has the kernel send keepalive probes to the clients. Each server has one.
+    """
 
     def __init__(
         self,
         since_boot: Callable[[], float] = _since_boot,
         awake: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`awake` does not count the time in which the machine was suspended."""
+        """Use two clocks: while the machine is suspended, `since_boot` runs and `awake` stops."""
         self._since_boot = since_boot
         self._awake = awake
         self._beat_at = since_boot()
+        """The time of the last check, on the clock `since_boot`."""
         self._awake_at = awake()
+        """The time of the last check, on the clock `awake`."""
         self._resumed_at = -math.inf
+        """The time at which the last stall ended, on the clock `since_boot`."""
         self._suspended_s = 0.0
         """How long the machine was suspended during the last stall."""
         self._clients: WeakSet[ClientLiveness] = WeakSet()
         self._is_probing = False
         self._answers_due_at = -math.inf
-        """When the time to answer the last probes ends, by `time.monotonic`."""
+        """The deadline for answers to the last probes, on the clock `time.monotonic`."""
 
     def add(self, client: ClientLiveness) -> None:
-        """Register a client, to be probed as long as `client` exists.
+        """Register a client, to be probed after each stall for as long as `client` exists.
 
-        The client may have connected during a stall.
+        The client may have connected during a stall, so it is probed now if the others are being
+        probed.
         """
         self._clients.add(client)
         self.beat()
@@ -236,19 +270,19 @@ class StallDetector:
         return BEAT_S
 
     def beat(self) -> None:
-        """Check for a stall; to be called before reading any request that may have waited."""
+        """Check whether the process has stalled; call this before any request that may be old."""
         now = self._since_boot()
-        awake = self._awake()
+        awake_now = self._awake()
         if now > self._beat_at + STALL_S:
             self._resumed_at = now
-            self._suspended_s = (now - self._beat_at) - (awake - self._awake_at)
+            self._suspended_s = (now - self._beat_at) - (awake_now - self._awake_at)
             self._probe()
         elif self._is_probing and now > self._resumed_at + PROBE_NOW_S:
             self._is_probing = False
             for client in self._clients:
                 client.end_probe()
         self._beat_at = now
-        self._awake_at = awake
+        self._awake_at = awake_now
 
     def _probe(self) -> None:
         """Have the kernel probe all clients.
@@ -263,21 +297,25 @@ class StallDetector:
             self._answers_due_at = time.monotonic() + ANSWER_S
 
     def await_answers(self) -> bool:
-        """Block for a moment if answers to the probes may still come; return False if not."""
+        """Block the process briefly if probes may still be answered; otherwise return False."""
         if time.monotonic() >= self._answers_due_at:
             return False
         time.sleep(ANSWER_POLL_S)
         return True
 
     def is_too_late(self, tcp: TcpInfo) -> bool:
-        """Return whether a client's last request is from before the stall, and too old.
+        """Return whether a client seems gone since the last stall, and its request is too old.
 
-        A client whose machine has failed cannot close its side. A client that has answered a probe
-        since then, or has acknowledged a reply, is still there. So is a client that was heard just
-        before: the kernel does not probe it yet, and its clock is too coarse to tell an immediate
-        answer from such a packet. After a suspension, "just before" may be long ago.
+        A client whose machine has failed cannot close its side, so only its silence shows that it
+        is gone. A client that has answered a probe since the stall, or has acknowledged a reply, is
+        still there.
+
+        So is a client that sent a packet just before the process resumed: the kernel does not probe
+        it yet, and the kernel's clock is too coarse to tell an immediate answer from such a packet.
+        That does not hold after a suspension of the machine, when "just before" may be long ago.
         """
-        awake_s = self._beat_at - self._resumed_at
-        before_s = PROBE_NOW_S if self._suspended_s < STALL_S else 0.0
-        is_silent = awake_s < AFTER_STALL_S and tcp.packet_s >= awake_s + before_s
+        resumed_ago_s = self._beat_at - self._resumed_at
+        margin_s = PROBE_NOW_S if self._suspended_s < STALL_S else 0.0
+        is_silent = resumed_ago_s < AFTER_STALL_S and tcp.packet_s >= resumed_ago_s + margin_s
+        # The kernel's ages do not include the time in which the machine was suspended.
         return is_silent and tcp.data_s + self._suspended_s >= CHANGE_TIMEOUT_S

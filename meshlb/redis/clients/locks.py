@@ -1,9 +1,9 @@
 """Tracks the locks that a Redis client holds, so that a drain can wait until it releases them.
 
-A library takes a lock by `SET key token NX PX 60000`, and releases it if the key still has its
-token. A client that is disconnected meanwhile and can reach no other node leaves the lock behind,
-and others wait until it expires: PHP keeps the session of a user locked for as long as a page
-takes.
+A library takes a lock with `SET key token NX PX 60000`, and releases it by deleting the key if that
+still holds its token. A client that is disconnected in between, and can reach no other node, leaves
+the lock behind, and others have to wait until it expires. PHP, for example, keeps a user's session
+locked for as long as it takes to produce a page.
 """
 
 from functools import partial
@@ -17,15 +17,19 @@ from meshlb.redis.keys.keyspace import Keyspace
 from meshlb.redis.protocol.resp import Request
 
 LOCKING: Final = frozenset((3, 4, 6))
-"""Number of words in a SETNX or SET request that takes a lock."""
+"""The numbers of words in requests that may take a lock.
+
+These are `SETNX key token`, `SET key token NX` and `SET key token NX PX 60000`.
+"""
 
 _RELEASING: Final = frozenset((b"DEL", b"UNLINK", b"EVAL", b"EVALSHA"))
+"""The commands with which libraries release a lock."""
 
 LOCKS_MAX: Final = 16
 """The most locks tracked per client, since caches use SET NX too; the oldest are forgotten."""
 
 TOKEN_BYTES_MAX: Final = 256
-"""A longer value is not a token."""
+"""The size of the longest value that is taken to be a lock's token."""
 
 POLL_LOCKS_S: Final = 0.05
 """How often to check whether a lock has expired, or another connection has released it."""
@@ -38,34 +42,41 @@ class _Lock(NamedTuple):
 
 
 class Locks:
-    """The locks of one client."""
+    """The locks that one client may hold, as guessed from its requests."""
 
     __slots__ = ("_noted", "_poll_at", "_unanswered")
 
     def __init__(self) -> None:
         self._noted: list[_Lock] = []
+        """The locks that the client has tried to take, and that are not known to be gone."""
         self._poll_at: float | None = None
+        """When to check the locks next; None until a drain first calls `poll`."""
         self._unanswered = 0
+        """The number of checks that are still in flight."""
 
     def note(self, keyspace: Keyspace | None, request: Request) -> None:
         """Remember a request that may take a lock, and forget locks that it releases."""
-        word = request[0].upper()
-        if self._poll_at is not None and word in _RELEASING:
+        command = request[0].upper()
+        # Releases matter only during a drain. `poll` finds the locks that were released before it.
+        if self._poll_at is not None and command in _RELEASING:
             self._noted = [lock for lock in self._noted if lock.key not in request]
-        if len(request) not in LOCKING or word != (b"SET" if len(request) > 3 else b"SETNX"):
+
+        locking_command = b"SET" if len(request) > 3 else b"SETNX"
+        if len(request) not in LOCKING or command != locking_command:
             return
         _, key, token, *options = request
-        is_new = not options or any(option.upper() == b"NX" for option in options)
-        if is_new and keyspace is not None and len(token) <= TOKEN_BYTES_MAX:
+        is_set_if_absent = not options or any(option.upper() == b"NX" for option in options)
+        if is_set_if_absent and keyspace is not None and len(token) <= TOKEN_BYTES_MAX:
+            # The slice keeps the newest locks, and leaves space for this one.
             self._noted = [*self._noted[1 - LOCKS_MAX :], _Lock(keyspace, key, token)]
 
     @property
     def are_held(self) -> bool:
-        """Whether the client still has a lock, according to the latest `poll`."""
+        """Whether the client still has a lock, according to the latest `poll`; False before any."""
         return self._poll_at is not None and bool(self._noted)
 
     def poll(self) -> None:
-        """Start checking which locks the client still has; to be called repeatedly."""
+        """Start to check which locks the client still has, if a check is due; call repeatedly."""
         now = trio.current_time()
         if not self._unanswered and now >= (self._poll_at or 0.0):
             self._unanswered = len(self._noted)
@@ -74,11 +85,13 @@ class Locks:
                 lock.keyspace.ask(step, partial(self._note_holder, lock))
             self._poll_at = now + POLL_LOCKS_S
 
-    def _note_holder(self, lock: _Lock, answer: object) -> None:
+    def _note_holder(self, lock: _Lock, outcome: object) -> None:
+        """Forget `lock` if its key no longer holds the client's token; keep it after an error."""
         self._unanswered -= 1
-        if isinstance(answer, KeyOutcome) and not answer.reply and lock in self._noted:
+        if isinstance(outcome, KeyOutcome) and not outcome.reply and lock in self._noted:
             self._noted.remove(lock)
 
 
 def _has_token(token: bytes, document: Document | None, now_ms: int) -> KeyOutcome:
+    """Reply 1 if the key holds `token`, or else 0; this is a `KeyChange` that only reads."""
     return KeyOutcome(document, int(document is not None and document.content == token))

@@ -3,7 +3,7 @@
 Bytes reach the socket in one of three ways, the cheapest first:
 
     `send_now`  writes at once, if nothing is queued;
-    `_flush`    writes what a batch of the reactor has queued, in one system call;
+    `_flush`    writes what was queued during one batch of epoll events, in one system call;
     `run`       is a task that writes large amounts, and whatever the kernel did not accept.
 """
 
@@ -24,34 +24,35 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTlsStream
 
 UNREAD_BYTES_MAX: Final = 1024 * 1024
-"""While more than this is queued for a client, its next request has to wait.
+"""While more bytes than this are queued for a client, its next request has to wait.
 
-One reply may be larger: MGET returns many values at once.
+A single reply may be larger: MGET returns many values at once.
 """
 
 WRITE_BYTES: Final = 256 * 1024
-"""How much is joined for one write; a longer message is written separately."""
+"""The most bytes that are joined for one write; a longer message is written separately."""
 
 
 class OutboxOwner(Abortable, Protocol):
     """The connection that an `Outbox` writes for."""
 
     def advance_soon(self) -> None:
-        """Continue with the requests that have waited for the client to read."""
+        """Continue with the requests that had to wait until the client read its replies."""
         ...
 
     def on_write_failed(self) -> None:
-        """Handle a broken connection whose client may still have requests under way."""
+        """Handle a broken connection whose client has sent requests that may still run."""
         ...
 
 
 class Outbox:
-    """The bytes that are on their way to one client.
+    """The bytes that are waiting to be written to one client.
 
     Attributes:
         size_bytes: how much is queued, including what `run` is writing at the moment.
         is_broken: whether a write has failed, so that further replies are dropped.
-        on_sent: called when queued bytes are written or dropped; set only during a drain.
+        on_sent: called when queued bytes have been written or dropped. It is set only while the
+            connection is being drained.
     """
 
     def __init__(
@@ -79,10 +80,10 @@ class Outbox:
         self.on_sent: Callable[[], None] | None = None
         self._chunks: deque[bytes] = deque()
         self._is_writer_idle = False
-        """Whether `run` waits for `_writer_wakeup`, so that the reactor may write."""
+        """Whether the task `run` is waiting for `_writer_wakeup`, so that `_flush` may write."""
         self._writer_wakeup = trio.Event()
         self._has_capacity = trio.Event()
-        """Set when `size_bytes` falls to `UNREAD_BYTES_MAX` or below."""
+        """The event that is set when `size_bytes` falls to `UNREAD_BYTES_MAX` or below."""
 
     def send_now(self, encoded: bytes) -> None:
         """Write what the kernel accepts immediately, if nothing else is queued; queue the rest."""
@@ -92,14 +93,14 @@ class Outbox:
             self.queue(encoded)
 
     def queue(self, encoded: bytes) -> None:
-        """Write `encoded` after the reactor's current batch, behind all that is queued."""
+        """Queue `encoded`, to be written after the reactor's current batch of events."""
         if not self._chunks:
             self._reactor.call_after_batch(self._flush)
         self._chunks.append(encoded)
         self.size_bytes += len(encoded)
 
     async def queue_and_wait(self, encoded: bytes) -> None:
-        """Queue a reply, and wait until the client has read most of what is queued."""
+        """Queue a reply, and wait until at most `UNREAD_BYTES_MAX` are left in the queue."""
         self.queue(encoded)
         while self.size_bytes > UNREAD_BYTES_MAX:
             self._has_capacity = trio.Event()
@@ -121,15 +122,17 @@ class Outbox:
         # While `run` is busy, it also writes these bytes, behind its own.
         if not self._is_writer_idle or self._scope.cancel_called:
             return
-        if self.size_bytes > WRITE_BYTES:  # Subscribers share a long message: do not copy it.
+        # Many subscribers share the bytes of a long message, and joining would copy them.
+        if self.size_bytes > WRITE_BYTES:
             self._writer_wakeup.set()
             return
+
         try:
-            rest = self._write_some(b"".join(self._chunks))
+            unsent = self._write_some(b"".join(self._chunks))
             self._chunks.clear()
-            self.size_bytes = len(rest)
-            if rest:
-                self._chunks.append(rest)
+            self.size_bytes = len(unsent)
+            if unsent:
+                self._chunks.append(unsent)
                 self._writer_wakeup.set()
             elif self.on_sent is not None:
                 self.on_sent()
@@ -155,6 +158,7 @@ class Outbox:
                 finally:
                     self._is_writer_idle = False
                 continue
+
             batch = [self._chunks.popleft()]
             batch_bytes = len(batch[0])
             while self._chunks and batch_bytes + len(self._chunks[0]) <= WRITE_BYTES:
@@ -164,13 +168,14 @@ class Outbox:
             self.size_bytes -= batch_bytes
             if self.on_sent is not None:
                 self.on_sent()
+
             was_full = self.size_bytes + batch_bytes > UNREAD_BYTES_MAX
             if was_full and self.size_bytes <= UNREAD_BYTES_MAX:
                 self._has_capacity.set()
                 self._owner.advance_soon()
 
     async def _send_or_drop(self, encoded: bytes) -> None:
-        """Write replies. If the client has closed, its requests still run for a short time."""
+        """Write `encoded`, or drop it if the connection is broken."""
         if self.is_broken:
             return
         try:
@@ -178,6 +183,8 @@ class Outbox:
         except trio.BrokenResourceError:
             if not self._liveness.is_waiting():
                 raise
+            # The client has closed without giving up, like a shell that pipes in a file and reads
+            # no replies. So its remaining requests still run for a short time.
             self.is_broken = True
             self._owner.on_write_failed()
         else:

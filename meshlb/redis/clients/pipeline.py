@@ -1,11 +1,12 @@
 """Decides which pipelined requests of a client run concurrently, and keeps the replies in order.
 
 Clients in Node.js send the requests of all their users over one connection, without waiting for
-replies, so reads do not wait for each other. A change starts once all requests before it are done,
-and the requests after it wait for it. If a client sends a change and then releases a lock, the
-change is therefore complete before anybody else gets the lock. Changes that have arrived in the
-meantime are combined into one, of one key or of several: thousands of them do not cost a round trip
-through the cluster each.
+replies, so reads do not wait for each other.
+
+A write starts once all requests before it are done, and the requests after it wait for it. If a
+client sends a write and then releases a lock, the write is therefore complete before anybody else
+gets the lock. Writes that arrive in the meantime are combined into one change, of one key or of
+several, so that thousands of them do not cost a round trip through the cluster each.
 """
 
 from collections import deque
@@ -17,10 +18,13 @@ from typing import Final
 from meshlb.redis.keys.changes import CommandPlan
 
 UNDER_WAY_MAX: Final = 64
-"""Reads of one client that run at the same time. Further ones wait."""
+"""The most reads of one client that run at the same time. Further reads wait."""
 
 REQUESTS_MAX: Final = 512
-"""The most unanswered requests of a client, and so of a combined change; more are not read yet."""
+"""The most unanswered requests of a client; further requests are not read yet.
+
+This also limits how many requests are combined into one change.
+"""
 
 COMBINED_WRITES_MIN: Final = 3
 """Writes to different keys are combined only if at least this many would run in sequence.
@@ -29,17 +33,18 @@ Fewer are made one after the other, because changing several keys atomically tak
 """
 
 Work = Callable[[], Awaitable[bytes]]
-"""Runs requests that need a task of their own, and returns their replies."""
+"""An async function that the connection's task runs; it returns the encoded replies to send."""
 
 
 class PendingReply:
-    """A request and, once it is known, its reply."""
+    """A request, in the form of its plan, and its reply once that is known."""
 
     __slots__ = ("plan", "reply")
 
     def __init__(self, plan: CommandPlan) -> None:
         self.plan = plan
         self.reply: bytes | Work | None = None
+        """The encoded reply, or `Work` that produces it; None while there is no outcome."""
 
     @property
     def key(self) -> bytes:
@@ -48,21 +53,24 @@ class PendingReply:
 
 
 class Pipeline:
-    """The requests of a connection; its length counts the requests whose reply was not sent."""
+    """The requests on keys of one connection; `len` counts those whose reply has not been sent."""
 
     __slots__ = ("_awaits_task", "_has_change", "_requests", "_under_way", "_waiting")
 
     def __init__(self) -> None:
         self._requests: deque[PendingReply] = deque()
-        """All requests whose reply was not sent, in the order of their arrival."""
+        """All requests whose reply has not been sent, in the order of their arrival."""
         self._waiting: deque[PendingReply] = deque()
-        """The last requests in `_requests`, which have not started."""
+        """The requests that have not started yet, which are the last ones in `_requests`."""
         self._under_way = 0
         """The number of requests that have started, and have no reply yet."""
         self._has_change = False
-        """Whether a change is under way."""
+        """Whether the requests that are in flight include a write."""
         self._awaits_task = False
-        """Whether a reply is `Work` that `pop_ready` has yet to return; no request starts then."""
+        """Whether a reply is `Work` for the task, which `pop_ready` has yet to return.
+
+        No request starts meanwhile.
+        """
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -74,7 +82,7 @@ class Pipeline:
 
     @property
     def has_room(self) -> bool:
-        """Whether there is room for another request."""
+        """Whether the pipeline can take another request."""
         return len(self._requests) < REQUESTS_MAX
 
     def add(self, plan: CommandPlan) -> None:
@@ -84,14 +92,17 @@ class Pipeline:
         self._waiting.append(request)
 
     def begin(self) -> Sequence[PendingReply]:
-        """Return the next requests to submit together; none if they have to wait."""
+        """Mark the next requests as started, and return them to be submitted as one step.
+
+        The result is empty if there are none, or if they have to wait for earlier requests.
+        """
         if not self._waiting or self._awaits_task:
             return ()
-        if self._waiting[0].plan.may_overlap:
+        if self._waiting[0].plan.may_overlap:  # It is a read, which may overlap other reads.
             if self._has_change or self._under_way >= UNDER_WAY_MAX:
                 return ()
             count = 1
-        elif self._under_way:
+        elif self._under_way:  # It is a write, which waits for all requests before it.
             return ()
         else:
             self._has_change = True
@@ -102,25 +113,37 @@ class Pipeline:
         return [self._waiting.popleft() for _ in range(count)]
 
     def _count_to_combine(self) -> int:
-        """Return how many of the waiting requests to combine into one change."""
+        """Return how many waiting requests to combine into one change; the first is a write."""
         if len(self._waiting) == 1:
             return 1
+
+        # Consecutive requests on the same key make one change. Count such runs that have a write.
         same_key_runs = [[*run] for _, run in groupby(self._waiting, attrgetter("key"))]
-        writes = sum(not all(request.plan.may_overlap for request in run) for run in same_key_runs)
-        if writes < COMBINED_WRITES_MIN:
+        writing_runs = sum(
+            not all(request.plan.may_overlap for request in run) for run in same_key_runs
+        )
+        if writing_runs < COMBINED_WRITES_MIN:
             return len(same_key_runs[0])
-        last_reads = takewhile(lambda request: request.plan.may_overlap, reversed(self._waiting))
-        return len(self._waiting) - sum(1 for _ in last_reads)
+
+        # Combine everything up to the last write.
+        trailing_reads = takewhile(
+            lambda request: request.plan.may_overlap, reversed(self._waiting)
+        )
+        return len(self._waiting) - sum(1 for _ in trailing_reads)
 
     def answer(self, request: PendingReply, reply: bytes | Work) -> None:
-        """Set the reply to a request."""
+        """Record the reply to a request that was in flight, or the `Work` that will produce it."""
         request.reply = reply
         self._awaits_task = self._awaits_task or not isinstance(reply, bytes)
         self._under_way -= 1
         self._has_change = self._has_change and self._under_way > 0
 
     def pop_ready(self) -> tuple[bytes, Work | None]:
-        """Return the replies that can be sent now, and the work for a task if that is next."""
+        """Remove the requests that are next in order and have a reply.
+
+        Returns:
+            Their encoded replies, and the `Work` that the task has to run after them, if any.
+        """
         replies: list[bytes] = []
         while self._requests and (reply := self._requests[0].reply) is not None:
             self._requests.popleft()

@@ -1,16 +1,17 @@
 """Listens for Redis clients, and serves each one in a task of its own.
 
 It also disconnects clients gracefully for drains, rebalances and new passwords, and hands them over
-in an upgrade. The listening socket belongs to the node: it can outlive this server, and continue in
-another process.
+in a hot upgrade. The listening socket belongs to the node: it can outlive this server, and continue
+in another process.
 
 A new client passes `_refusal` (limits and access rules) and `_open` (TLS), and then gets a
-`Connection`. Each graceful disconnect goes through
-`send_away`, whose `way` says where the client can continue; see `ClientExit`.
+`Connection`. Each graceful disconnect goes through `send_away`, whose `ClientExit` says whether the
+client has to reconnect, or can be handed over.
 
-In an upgrade, the old process calls `rest`, which *parks* clients: it stops serving them, and keeps
-each open socket with its `state`. The new process passes these to `adopt`. A client is *held up* if
-it can neither move nor be closed until it reads its replies, or ends a request or transaction.
+In an upgrade, the old process calls `rest`, which parks the clients: it stops serving them, and
+keeps each open socket with the client's state. The new process passes these to `adopt`. A client is
+stuck if it can be neither handed over nor closed until it reads its replies, or completes a request
+or transaction.
 """
 
 import contextlib
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from meshlb.redis.clients.tls import RedisTls, RedisTlsStream
 
 PART: Final = "Redis server"
+"""The name under which bugs in the server's tasks are reported."""
 
 CLIENTS_MAX: Final = 10_000
 """The most clients, as in Redis, if there are enough descriptors; further ones are refused."""
@@ -60,20 +62,20 @@ CLIENTS_MAX: Final = 10_000
 UNAUTHENTICATED_MAX: Final = 4_096
 """The most clients that have yet to finish their TLS handshake or to give the password.
 
-A further one replaces the oldest. A pool of connections may open all of them before it logs in on
-any.
+A further client evicts the oldest. The limit is high because a client's connection pool may open
+all its connections before it logs in on any.
 """
 
 BACKLOG_CONNECTIONS: Final = 128
 
 GRACE_S: Final = 0.5
-"""How long clients that cannot reconnect here may stay, to leave on their own.
+"""How long a drain lets clients leave on their own, if they cannot reconnect to this node.
 
 A client that connects for a single web request, as PHP does, disconnects within this time.
 """
 
 GRACE_FRACTION_MAX: Final = 0.3
-"""Maximum of `GRACE_S` as a fraction of the time limit."""
+"""The largest fraction of a drain's time limit for `GRACE_S`, or for `HANDSHAKES_S_MAX`."""
 
 HELD_UP_S_MAX: Final = 0.2
 """How long an upgrade waits for a client that has to read or send first, before cutting it off."""
@@ -88,18 +90,19 @@ POLL_CLIENTS_S: Final = 0.001
 """How often to check whether a client can be disconnected now."""
 
 GO_AT_A_TIME: Final = 64
-"""Clients that are disconnected before other tasks get their turn."""
+"""The number of clients that a drain handles before it lets other tasks run."""
 
 LOG_IN_AGAIN_S: Final = 5.0
-"""How long clients that have given a former password may finish what is under way."""
+"""How long clients may finish their commands after the password or the TLS settings change."""
 
 SURPLUS_S: Final = 2.0
-"""How long a rebalance waits for the moment to disconnect a client; then the client stays."""
+"""How long a rebalance waits for a safe moment to disconnect a client; then the client stays."""
 
 ELSEWHERE_AFTER_S: Final = (2.0, 10.0, 60.0)
-"""The pauses before each time that an unhealthy node asks its clients to reconnect.
+"""The pauses before each round in which a sick node disconnects its clients.
 
-Balancers and cached DNS answers take a while to lead them to another node.
+There are several rounds, because load balancers and cached DNS answers take a while to lead the
+clients to another node.
 """
 
 
@@ -110,13 +113,15 @@ log = structlog.get_logger("meshlb.redis")
 
 
 class RedisServer:
-    """The Redis server of a node that has a `[pubsub]` table.
+    """The Redis server of a node whose configuration has a `[redis]` or `[pubsub]` table.
 
     Attributes:
-        counters: the number of clients, and what they do.
-        keyspace: the shared values as clients see them; None without any.
-        finish_change: repeats a change of the access rules that a bug has interrupted. No client is
-            admitted until that succeeds, as a mix of old and new rules may admit more than either.
+        counters: the numbers of clients, connections and commands.
+        keyspace: the cluster's shared values as Redis keys; None if the node offers only publish
+            and subscribe.
+        finish_change: repeats a change of the access rules that a bug has interrupted; None if
+            there is no such change. No client is admitted until it succeeds, as a mix of old and
+            new rules may admit more than either.
     """
 
     def __init__(
@@ -128,10 +133,13 @@ class RedisServer:
         password: str | None,
         gate: ClientGate | None = None,
     ) -> None:
-        """Without `values`, offer only publish and subscribe. The caller runs the `reactor`.
+        """Create a server that uses `reactor`, which the caller runs.
 
-        Without a `password`, every client that can connect may do everything. Without a `gate`,
-        clients may come from everywhere, and are not logged.
+        Args:
+            values: the values that the cluster shares; None to offer only publish and subscribe.
+            password: None lets every client that can connect do everything.
+            gate: the access rules and the access log; with None, clients may come from anywhere,
+                and are not logged.
         """
         self._gate = gate
         self.finish_change: Callable[[], None] | None = None
@@ -145,19 +153,24 @@ class RedisServer:
             self.keyspace.listen()
         self._connections: set[Connection] = set()
         self._clients: trio.Nursery | None = None
+        """The nursery for the tasks of the clients; None before `run`."""
         self._adopted: list[tuple[socket.socket, dict[str, Any]]] = []
+        """The sockets and states of clients from another process that have no task yet."""
         self._scope = trio.CancelScope()
         self._accepting = trio.CancelScope()
         self._is_fit_again = trio.Event()
+        """The event that ends the current `_send_elsewhere`, when the node's health changes."""
         self._is_deaf = trio.Event()
-        """Set once no further client is accepted."""
+        """The event that is set once the accept loop has ended."""
         self.counters = RedisCounters()
         self._pulse = StallDetector()
         self._unauthenticated = Strangers(UNAUTHENTICATED_MAX)
         self._tls: RedisTls | None = None
         self._handshakes = 0
+        """The number of clients whose TLS handshake is in progress, or may be about to begin."""
         self._arrivals = Arrivals()
         self._expiries = RecheckAtExpiry(reactor)
+        """The timer that checks the connected clients again when a client certificate expires."""
         self._expiries.review = self._review_certificates
 
     async def run(
@@ -182,6 +195,7 @@ class RedisServer:
                 with self._accepting:
                     await keep_running(PART, self._accept, listening, self._clients)
                 self._is_deaf.set()
+                # Go on serving the connected clients until `stop`.
                 await trio.sleep_forever()
 
     async def _accept(self, listening: socket.socket, clients: trio.Nursery) -> None:
@@ -192,39 +206,50 @@ class RedisServer:
     async def rest(
         self, *, moves: bool, timeout_s: float, subscribed: bool = False, complete: bool = False
     ) -> list[ParkedClient]:
-        """Stop accepting for an upgrade, and park or disconnect all clients.
+        """Stop accepting for a hot upgrade, and park or disconnect all clients.
 
         Args:
             moves: whether the node's next process can take over connections.
-            subscribed: whether it can take over their subscriptions, too.
+            timeout_s: the time limit for each phase.
+            subscribed: whether that process can take over their subscriptions, too.
             complete: whether it can take over transactions and scripts, too.
 
         Returns:
             The parked connections. Send them to the next process, or give them back to `adopt`.
         """
         if complete:
-            way = ClientExit.ALONG_COMPLETE
-        elif not moves or SCRIPTS:  # Clients must not lose their scripts on an open connection.
-            way = ClientExit.BACK
+            mode = ClientExit.ALONG_COMPLETE
+        elif not moves or SCRIPTS:
+            # Cached scripts would be lost, which a client does not expect on an open connection.
+            mode = ClientExit.BACK
         else:
-            way = ClientExit.ALONG_SUBSCRIBED if subscribed else ClientExit.ALONG
-        await self._cut_held_up(way, after_s=timeout_s)  # All others are served meanwhile.
+            mode = ClientExit.ALONG_SUBSCRIBED if subscribed else ClientExit.ALONG
+
+        # Deal with stuck clients first, while all other clients are still being served.
+        await self._cut_held_up(mode, after_s=timeout_s)
         self._accepting.cancel()
         await self._wait_for_handshakes(timeout_s)
+
         async with trio.open_nursery() as nursery:
-            # `ALONG` and higher values mean that the next process takes over connections.
-            if way >= ClientExit.ALONG:
-                nursery.start_soon(keep_running, PART, self._keep_cutting_held_up, way)
-            if way >= ClientExit.ALONG_SUBSCRIBED:
+            # Parked clients wait for the next process, so no stuck client may delay it for long.
+            if mode >= ClientExit.ALONG:
+                nursery.start_soon(keep_running, PART, self._keep_cutting_held_up, mode)
+            if mode >= ClientExit.ALONG_SUBSCRIBED:
                 # Subscribers go last, so that they get all that the others publish until then.
-                others = {each for each in self._connections if not each.client.has_subscriptions}
-                await self.send_away(way, timeout_s=timeout_s, only=others)
-            await self.send_away(way, timeout_s=timeout_s)
+                non_subscribers = {
+                    connection
+                    for connection in self._connections
+                    if not connection.client.has_subscriptions
+                }
+                await self.send_away(mode, timeout_s=timeout_s, only=non_subscribers)
+            await self.send_away(mode, timeout_s=timeout_s)
             nursery.cancel_scope.cancel()
-        return [each.parked for each in self._connections if each.parked is not None]
+        return [
+            connection.parked for connection in self._connections if connection.parked is not None
+        ]
 
     async def _wait_for_handshakes(self, timeout_s: float) -> None:
-        """Let the clients that were accepted in time get as far as their first command."""
+        """Wait briefly for the TLS handshakes of the clients that have already been accepted."""
         if self._tls is not None:
             with trio.move_on_after(min(HANDSHAKES_S_MAX, timeout_s * GRACE_FRACTION_MAX)):
                 while True:
@@ -232,27 +257,28 @@ class RedisServer:
                     if not self._handshakes:
                         return
 
-    async def _cut_held_up(self, way: ClientExit, *, after_s: float) -> None:
-        """Wait up to `after_s` for clients that block the handover, then disconnect them."""
-        until, held_up = trio.current_time() + after_s, [*self._connections]
-        while held_up := [each for each in held_up if self._is_held_up(each, way)]:
-            if trio.current_time() >= until:
-                log.warning("upgrade: disconnected stalled Redis clients", clients=len(held_up))
-                for each in held_up:
-                    each.cut()
+    async def _cut_held_up(self, mode: ClientExit, *, after_s: float) -> None:
+        """Wait up to `after_s` for stuck clients to read or send; then disconnect them."""
+        deadline = trio.current_time() + after_s
+        stuck = [*self._connections]
+        while stuck := [connection for connection in stuck if self._is_held_up(connection, mode)]:
+            if trio.current_time() >= deadline:
+                log.warning("upgrade: disconnected stalled Redis clients", clients=len(stuck))
+                for connection in stuck:
+                    connection.cut()
                 return
             await trio.sleep(POLL_HELD_UP_S)
 
-    def _is_held_up(self, connection: Connection, way: ClientExit) -> bool:
-        return connection in self._connections and connection.drain.is_held_up(way)
+    def _is_held_up(self, connection: Connection, mode: ClientExit) -> bool:
+        return connection in self._connections and connection.drain.is_held_up(mode)
 
-    async def _keep_cutting_held_up(self, way: ClientExit) -> None:
+    async def _keep_cutting_held_up(self, mode: ClientExit) -> None:
         while True:
-            await self._cut_held_up(way, after_s=HELD_UP_S_MAX)
+            await self._cut_held_up(mode, after_s=HELD_UP_S_MAX)
             await trio.sleep(POLL_HELD_UP_S)
 
     def adopt(self, clients: Iterable[tuple[socket.socket, dict[str, Any]]]) -> None:
-        """Serve these clients of another process, as soon as the server accepts clients."""
+        """Serve clients that another process has parked, as soon as this server is running."""
         self._adopted += clients
         if self._clients is not None:
             self._begin_with_adopted(self._clients)
@@ -262,22 +288,25 @@ class RedisServer:
             nursery.start_soon(run_once, PART, self._serve, *self._adopted.pop())
 
     async def close(self, listening: socket.socket, *, timeout_s: float) -> None:
-        """Send all clients to other nodes; `listening` is closed, so that new ones are refused."""
+        """Drain all clients to other nodes, and close `listening`, so that new ones are refused."""
         self._accepting.cancel()
         if self._clients is not None:
             await self._is_deaf.wait()
+            # Serve the clients in the listen backlog, which have connected in time. `accept`
+            # raises once the backlog is empty.
             with contextlib.suppress(OSError):
-                while True:  # Clients that have connected in time are still served.
+                while True:
                     self._clients.start_soon(run_once, PART, self._serve, listening.accept()[0])
         listening.close()
-        ends_at = trio.current_time() + timeout_s
+
+        deadline = trio.current_time() + timeout_s
         await self._wait_for_handshakes(timeout_s)
-        left_s = max(POLL_CLIENTS_S, ends_at - trio.current_time())
-        await self.send_away(ClientExit.ELSEWHERE, timeout_s=left_s)
+        remaining_s = max(POLL_CLIENTS_S, deadline - trio.current_time())
+        await self.send_away(ClientExit.ELSEWHERE, timeout_s=remaining_s)
 
     async def send_away(
         self,
-        way: ClientExit,
+        mode: ClientExit,
         *,
         timeout_s: float,
         hosts: Collection[str] | None = None,
@@ -286,42 +315,48 @@ class RedisServer:
         """Disconnect or park clients between requests; return when done, or after `timeout_s`.
 
         Args:
-            hosts: only clients that have connected to these IP addresses; None for all.
+            mode: whether the clients have to reconnect, or can be handed over.
+            hosts: only clients that have connected to these local IP addresses; None for all.
             only: only these connections; None for all, including new ones.
         """
 
-        def staying() -> list[Connection]:
-            open_ones = self._connections if only is None else self._connections.intersection(only)
-            connections = (each for each in open_ones if not each.is_finished)
-            return [each for each in connections if hosts is None or each.host in hosts]
+        def unfinished() -> list[Connection]:
+            candidates = self._connections if only is None else self._connections.intersection(only)
+            connections = (connection for connection in candidates if not connection.is_finished)
+            return [
+                connection
+                for connection in connections
+                if hosts is None or connection.host in hosts
+            ]
 
         grace_s = 0.0
-        if way is ClientExit.ELSEWHERE:  # Clients that serve a page leave on their own.
+        if mode is ClientExit.ELSEWHERE:  # Short-lived clients, such as PHP's, leave on their own.
             grace_s = min(GRACE_S, timeout_s * GRACE_FRACTION_MAX)
-        await trio.lowlevel.checkpoint()  # This lets clients start that were just accepted.
-        began_at = trio.current_time()
+        await trio.lowlevel.checkpoint()  # Let the tasks of clients that were just accepted start.
+
+        started_at = trio.current_time()
         with trio.move_on_after(timeout_s):
-            while connections := staying():
-                passed_s = trio.current_time() - began_at
-                for number, each in enumerate(connections, 1):
+            while connections := unfinished():
+                elapsed_s = trio.current_time() - started_at
+                for count, connection in enumerate(connections, 1):
                     try:
-                        each.drain.ask_to_go(way).note_time(passed_s / timeout_s)
-                        if passed_s >= grace_s:
-                            each.drain.go_at_pause()
+                        connection.drain.ask_to_go(mode).note_time(elapsed_s / timeout_s)
+                        if elapsed_s >= grace_s:
+                            connection.drain.go_at_pause()
                     except Exception:
-                        abort_after_bug(each)
-                    if number % GO_AT_A_TIME == 0:
+                        abort_after_bug(connection)
+                    if count % GO_AT_A_TIME == 0:
                         await trio.lowlevel.checkpoint()
                 await trio.sleep(POLL_CLIENTS_S)
 
     def clients_at(self, hosts: Collection[str]) -> list[Connection]:
-        """Return the clients that have connected to these IP addresses."""
-        return [each for each in self._connections if each.host in hosts]
+        """Return the clients that have connected to these IP addresses of this machine."""
+        return [connection for connection in self._connections if connection.host in hosts]
 
     @property
     def staying(self) -> int:
-        """The number of clients that have not been told that their connection ends."""
-        return sum(not each.is_finished for each in self._connections)
+        """The number of connections that are neither shut down nor parked yet."""
+        return sum(not connection.is_finished for connection in self._connections)
 
     @property
     def is_accepting(self) -> bool:
@@ -330,60 +365,78 @@ class RedisServer:
         return self._clients is not None and not has_ended
 
     def close_surplus(self, count: int) -> None:
-        """Disconnect this many clients for a rebalance, between their commands."""
+        """Disconnect up to `count` clients between their commands, to rebalance the nodes."""
         if self._clients is not None and self.is_accepting:
-            free = (each for each in self._connections if each.drain.may_reconnect)
-            chosen = sorted(free, key=attrgetter("drain.rebalance_rank"))[:count]
-            for each in chosen:
-                each.drain.ask_to_go(ClientExit.BACK)
+            stateless = (
+                connection for connection in self._connections if connection.drain.may_reconnect
+            )
+            chosen = sorted(stateless, key=attrgetter("drain.rebalance_rank"))[:count]
+            for connection in chosen:
+                connection.drain.ask_to_go(ClientExit.BACK)
             self._clients.start_soon(run_once, PART, self._close_surplus, chosen)
 
     async def _close_surplus(self, chosen: Collection[Connection]) -> None:
-        gone = await self._let_reconnect(chosen)
-        self.counters.rebalanced += gone
+        closed_count = await self._let_reconnect(chosen)
+        self.counters.rebalanced += closed_count
 
     async def _let_reconnect(self, chosen: Collection[Connection]) -> int:
-        """Disconnect those of the clients that pause soon, and return their number."""
-        # The time-out is set here, as `send_away` would cut transactions near its own `timeout_s`.
+        """Disconnect those of the `chosen` clients that pause soon, and return their number."""
+        # The time-out is set here, because `send_away` would cut off transactions when its own
+        # `timeout_s` is nearly over.
         with trio.move_on_after(SURPLUS_S):
             await self.send_away(ClientExit.BACK, timeout_s=math.inf, only=chosen)
-        staying = [each for each in chosen if each in self._connections and not each.is_finished]
-        for each in staying:
-            each.drain.let_stay()
-        return len(chosen) - len(staying)
+        still_open = [
+            connection
+            for connection in chosen
+            if connection in self._connections and not connection.is_finished
+        ]
+        for connection in still_open:
+            connection.drain.let_stay()
+        return len(chosen) - len(still_open)
 
     def prefer_other_nodes(self, is_sick: bool, floating: Collection[str]) -> None:
-        """Begin or stop asking clients to reconnect, which may take them to a fitter node.
+        """Start or stop disconnecting clients, so that they may reconnect to a healthier node.
 
         Clients that come back are served, since they may know no other node. Subscribers stay, as
-        they would miss messages, and so do the applications on this machine. Clients of the
-        `floating` addresses stay too, because they would only come back.
+        they would miss messages, and so do the applications on this machine.
+
+        Args:
+            is_sick: whether this node is alive but degraded, so that its clients should leave.
+            floating: the cluster's floating IP addresses. Clients that have connected to these
+                stay too, because they would only come back.
         """
-        self._is_fit_again.set()
+        self._is_fit_again.set()  # This ends the rounds that an earlier call has started.
         if is_sick and self._clients is not None and self.is_accepting:
             self._is_fit_again = trio.Event()
             self._clients.start_soon(
                 run_once, PART, self._send_elsewhere, self._is_fit_again, floating
             )
 
-    async def _send_elsewhere(self, is_fit_again: trio.Event, floating: Collection[str]) -> None:
+    async def _send_elsewhere(self, health_changed: trio.Event, floating: Collection[str]) -> None:
         for pause_s in ELSEWHERE_AFTER_S:
             await trio.sleep(pause_s)
-            if is_fit_again.is_set() or not self.is_accepting:
+            if health_changed.is_set() or not self.is_accepting:
                 return
-            remote = (it for it in self._connections if it.host not in (it.address, *floating))
-            await self._let_reconnect([it for it in remote if it.drain.may_reconnect])
+            # A client whose own address is the one that it has connected to runs on this machine.
+            remote_clients = (
+                connection
+                for connection in self._connections
+                if connection.host not in (connection.address, *floating)
+            )
+            await self._let_reconnect(
+                [connection for connection in remote_clients if connection.drain.may_reconnect]
+            )
 
-    def use_password(self, password: str | None, earlier: bytes | None = None) -> None:
-        """Require this password from now on, or the one with the digest `earlier`.
+    def use_password(self, password: str | None, former_digest: bytes | None = None) -> None:
+        """Require `password` from now on; also accept the password whose digest is `former_digest`.
 
         Clients that logged in with another password are disconnected between commands, or after
         `LOG_IN_AGAIN_S` at the latest. If `password` is None, all clients stay.
         """
-        if (password, earlier) == (self._password, self._earlier):
+        if (password, former_digest) == (self._password, self._earlier):
             return
         self._password = password
-        self._earlier = earlier
+        self._earlier = former_digest
         try:
             self._review_passwords()
         except Exception:
@@ -392,60 +445,74 @@ class RedisServer:
             raise
 
     def _review_passwords(self) -> None:
+        """Give all connections the accepted passwords, and drain those that used another one."""
         digests = self._password_digests
         for connection in self._connections:
             connection.use_passwords(digests)
         outdated = frozenset(
-            it for it in self._connections if it.client.password_given not in digests
+            candidate
+            for candidate in self._connections
+            if candidate.client.password_given not in digests
         )
         if self._clients is not None and digests and outdated:
             log.info("Redis password changed; clients must log in again", clients=len(outdated))
             self._clients.start_soon(keep_running, PART, self._dismiss, outdated)
 
     def use_tls(self, tls: "RedisTls | None") -> None:
-        """Use these settings from now on, and disconnect the clients that they would not admit.
+        """Use these TLS settings from now on, and disconnect the clients that they would not admit.
 
-        Clients without TLS may first finish what is under way, as after a change of the password.
+        Clients without TLS may first finish their commands, as after a change of the password.
         """
         self._tls = tls
         self._review_certificates()
         if self._clients is not None and not self._scope.cancel_called and not self._admits(None):
-            plain = frozenset(each for each in self._connections if each.tls is None)
-            self._clients.start_soon(keep_running, PART, self._dismiss, plain)
+            # The server is running, and the new settings admit no client without TLS.
+            plain_clients = frozenset(
+                connection for connection in self._connections if connection.tls is None
+            )
+            self._clients.start_soon(keep_running, PART, self._dismiss, plain_clients)
 
     def _review_certificates(self) -> None:
-        for each in self._connections:
+        for connection in self._connections:
             try:
-                if each.tls is not None and not self._admits(each.tls, is_review=True):
-                    each.cut()
+                if connection.tls is not None and not self._admits(connection.tls, is_review=True):
+                    connection.cut()
             except Exception:
-                abort_after_bug(each)
+                abort_after_bug(connection)
 
     def _admits(self, stream: "RedisTlsStream | None", *, is_review: bool = False) -> bool:
-        """Return whether the TLS settings admit a client now; None stands for one without TLS."""
+        """Return whether the present TLS settings admit a client.
+
+        This also schedules another check for the time when the client's certificate expires.
+
+        Args:
+            stream: the client's TLS stream; None for a client without TLS.
+            is_review: whether this checks a connected client again.
+        """
         if self._tls is None:
             return True
         if stream is None:
             return self._tls.allows_plain
-        note = self._expiries.note_review if is_review else self._expiries.note
+        note_expiry = self._expiries.note_review if is_review else self._expiries.note
         return self._tls.server.accepts(
-            stream.proof, lambda found: None if found.error else note(found.until)
+            stream.proof,
+            lambda verification: None if verification.error else note_expiry(verification.until),
         )
 
     def review_addresses(self) -> None:
-        """Disconnect the clients whose addresses are no longer allowed, whatever is under way."""
-        for each in self._connections:
+        """Disconnect at once the clients whose addresses the access rules no longer allow."""
+        for connection in self._connections:
             try:
-                if not self._has_place_for(each.address):
-                    each.cut()
+                if not self._has_place_for(connection.address):
+                    connection.cut()
             except Exception:
-                abort_after_bug(each)
+                abort_after_bug(connection)
 
     def _has_place_for(self, address: str) -> bool:
         return self._gate is None or self._gate.has_place_for(address)
 
     async def _dismiss(self, connections: frozenset[Connection]) -> None:
-        """Disconnect clients, which may connect again."""
+        """Disconnect clients between commands if possible, or by force after `LOG_IN_AGAIN_S`."""
         with Contained(PART):
             await self.send_away(ClientExit.BACK, timeout_s=LOG_IN_AGAIN_S, only=connections)
         for connection in connections & self._connections:
@@ -453,30 +520,36 @@ class RedisServer:
 
     @property
     def _password_digests(self) -> tuple[bytes, ...]:
+        """The digests of the accepted passwords: the current one, and perhaps a former one."""
         if self._password is None:
             return ()
         return tuple(filter(None, (password_digest(self._password), self._earlier)))
 
     def stop(self) -> None:
         """Disconnect all clients, whatever they are doing."""
-        if left := self.staying:
+        if open_count := self.staying:
             log.warning(
-                "stopping: disconnected Redis clients in the middle of commands", clients=left
+                "stopping: disconnected Redis clients in the middle of commands", clients=open_count
             )
         self._scope.cancel()
 
     async def _serve(self, sock: socket.socket, state: dict[str, Any] | None = None) -> None:
+        """Serve a plain socket; `state` is that of a client from another process, else None."""
         sock.setblocking(False)
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
         with stream.socket:
             await self._serve_stream(stream, state)
 
     def _refusal(self, address: str, descriptor: int, *, is_new: bool) -> Reason | None:
-        """Return why a client is refused, and count that; None if it may come in."""
+        """Return why a client is refused, and count the refusal; None if the client is admitted.
+
+        `is_new` is False for a client that was handed over by another process.
+        """
+        # The kernel gives out the lowest free descriptor, so a high one means that few are left.
         if self.counters.clients >= CLIENTS_MAX or descriptor >= left_to_clients():
             self.counters.refused += 1
             return Reason.CONNECTION_LIMIT
-        if self._gate is None or not is_new:
+        if self._gate is None or not is_new:  # `_may_go_on` checks handed-over clients.
             return None
         if not self._gate.has_place_for(address):
             reason = Reason.ADDRESS_DENIED
@@ -488,10 +561,15 @@ class RedisServer:
         return reason
 
     def _may_go_on(self, connection: Connection, state: dict[str, Any]) -> bool:
-        """Return whether a client is still admitted, after a handshake or in another process."""
-        given = None if self._password is None else state.get(PASSWORD)
+        """Return whether the present rules admit a client that is about to be served.
+
+        They may have changed during its TLS handshake, or differ from those of the process that has
+        handed it over. `state` is empty for a new client.
+        """
+        login_digest = None if self._password is None else state.get(PASSWORD)
         is_allowed = self._has_place_for(connection.address) and self._admits(connection.tls)
-        return is_allowed and given in (None, *self._password_digests)
+        # `login_digest` is None if there is no earlier login to check.
+        return is_allowed and login_digest in (None, *self._password_digests)
 
     def _log(self, line: ConnectionLine) -> None:
         if self._gate is not None:
@@ -504,51 +582,62 @@ class RedisServer:
     async def _open(
         self, plain: trio.SocketStream, address: str
     ) -> "trio.SocketStream | RedisTlsStream | None":
-        """Return the stream of a new client after its handshake, if any; None if it is refused."""
+        """Do the TLS handshake, if any, and return the client's stream; None if it is refused."""
         if self._tls is None:
             return plain
         stream = None
-        refused = partial(self._note_refusal, address)
+        on_refused = partial(self._note_refusal, address)
         with trio.CancelScope() as scope:
             self._handshakes += 1
             # A handshake takes two descriptors, so it counts as two unauthenticated connections.
-            places = scope.cancel, partial(scope.cancel)
-            for place in places:
-                self._unauthenticated.add(place)
+            # Each is identified by its callback, and `partial` makes the second one distinct.
+            evictors = scope.cancel, partial(scope.cancel)
+            for evict in evictors:
+                self._unauthenticated.add(evict)
             try:
                 stream = await self._tls.accept(
-                    plain, self._reactor.scheduler, self._arrivals, refused
+                    plain, self._reactor.scheduler, self._arrivals, on_refused
                 )
             finally:
                 self._handshakes -= 1
-                for place in places:
-                    self._unauthenticated.discard(place)
-                if stream is not plain:
+                for evict in evictors:
+                    self._unauthenticated.discard(evict)
+                if stream is not plain:  # A TLS stream has its own duplicate of the socket.
                     plain.socket.close()
         return stream
 
     async def _serve_stream(
         self, stream: trio.SocketStream, state: dict[str, Any] | None = None
     ) -> None:
+        """Admit or refuse a client, and serve it until its connection ends.
+
+        `state` is that of a client from another process; None for a new client.
+        """
         if self.finish_change is not None:
             self.finish_change()
+
         address = _address_of(stream)
         if reason := self._refusal(address, stream.socket.fileno(), is_new=state is None):
             self._log(ConnectionLine(PROTOCOL, address, EndedBy.NODE, failure=reason))
             with contextlib.suppress(trio.BrokenResourceError):
-                if self._admits(None):  # A refused client is not worth a handshake.
+                # Send the reason only if plain text is allowed: it is not worth a TLS handshake.
+                if self._admits(None):
                     await stream.send_all(resp.error(REFUSALS[reason]))
             await trio.aclose_forcefully(stream)
             return
+
         self.counters.clients += 1
+        # The count of connections also gives a client its id, unless it has brought one along.
         if state is None or "number" not in state:
             self.counters.connections += 1
         number = self.counters.connections
         try:
-            if (opened := await self._open(stream, address) if state is None else stream) is None:
+            # A client that was handed over has no handshake to do.
+            client_stream = await self._open(stream, address) if state is None else stream
+            if client_stream is None:
                 return
             connection = Connection(
-                opened,
+                client_stream,
                 self._hub,
                 self.keyspace,
                 reactor=self._reactor,
@@ -571,17 +660,21 @@ class RedisServer:
         if state is not None:
             connection.tally.restore(state)
         if not self._may_go_on(connection, state or {}):
+            # The client has not been authenticated here, but that is not a refused login.
             self._log(connection.tally.log_line()._replace(failure=None, error=None))
             await connection.close()
             return
+
         if state is not None:
             connection.restore(state)
         self._connections.add(connection)
         try:
-            if state is not None:  # Subscribers are restored before any client publishes.
+            if state is not None:
+                # Let all handed-over clients restore their subscriptions before any publishes.
                 await trio.lowlevel.cancel_shielded_checkpoint()
             await connection.run()
         finally:
+            # A parked connection stays listed for `rest` to return; the next process logs it.
             if connection.parked is None:
                 self._connections.remove(connection)
                 self._log(connection.tally.log_line())

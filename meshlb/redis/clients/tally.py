@@ -22,19 +22,22 @@ class ConnectionTally:
         self.received_bytes = 0
         self.commands = 0
         self._ending: tuple[EndedBy, Cause | None] | None = None
-        """The party that has ended the connection, and the error; None: this node cuts it."""
+        """The party that has ended the connection, and the error, if any.
 
-    def note_end(self, by: EndedBy, error: Cause | None = None) -> None:
+        If it is still None at the end, the log says that this node has ended the connection.
+        """
+
+    def note_end(self, ended_by: EndedBy, error: Cause | None = None) -> None:
         """Record why the connection ends, unless a reason is known already."""
-        self._ending = self._ending or (by, error)
+        self._ending = self._ending or (ended_by, error)
 
     def pack(self) -> dict[str, Any]:
-        """Return the numbers for the next process, as a part of the client's state."""
+        """Return the counts as a part of the client's state, for the next process in an upgrade."""
         age_s = trio.current_time() - self._began_at
         return {"tally": (age_s, self.sent_bytes, self.received_bytes, self.commands)}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Continue with the numbers that the previous process has counted."""
+        """Continue with the counts of the process that has handed the client over."""
         tally = state.get("tally", (0.0, 0, 0, 0))  # Releases up to 0.3.2 do not send it.
         age_s, self.sent_bytes, self.received_bytes, self.commands = tally
         self._began_at -= age_s
@@ -42,7 +45,8 @@ class ConnectionTally:
     def log_line(self) -> ConnectionLine:
         """Return the line for the access log, once the connection has ended."""
         ended_by, error = self._ending or (EndedBy.NODE, None)
-        is_refused = self.received_bytes and not (self._client.is_authenticated or error)
+        # A client that has sent requests, but has never logged in, is logged as a refused login.
+        is_login_refused = self.received_bytes and not (self._client.is_authenticated or error)
         return ConnectionLine(
             PROTOCOL,
             self._address,
@@ -50,7 +54,7 @@ class ConnectionTally:
             duration_s=trio.current_time() - self._began_at,
             sent_bytes=self.sent_bytes,
             received_bytes=self.received_bytes,
-            failure=Reason.LOGIN_REFUSED if is_refused else None,
-            error=Cause.DENIED if is_refused else error,
+            failure=Reason.LOGIN_REFUSED if is_login_refused else None,
+            error=Cause.DENIED if is_login_refused else error,
             counts=(("commands", self.commands),),
         )

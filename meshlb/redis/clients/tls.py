@@ -23,12 +23,13 @@ from meshlb.redis.clients.gate import REFUSALS
 from meshlb.redis.protocol import resp
 
 HANDSHAKE_S: Final = 10.0
-"""How long a client may take for its handshake, which is as long as for its password."""
+"""How long a client may take for its handshake; it has the same time to give its password."""
 
 AHEAD_RECORDS_MAX: Final = 64
-"""How many records are read ahead to see whether the client has closed TLS behind them.
+"""How many TLS records are read ahead, to see whether the client's close_notify follows them.
 
-They hold at most 1 MiB. Further ones wait in the kernel, and the client counts as connected.
+They hold at most 1 MiB. Further records wait in the kernel, and the client is then assumed to be
+still connected.
 """
 
 
@@ -37,13 +38,17 @@ class RedisTlsStream(PortStream):
 
     Attributes:
         asked_at: the earliest time at which the last record that was read can have arrived.
+            `liveness` uses it to estimate the age of the client's last request.
     """
 
     def __init__(self, sock: trio.socket.SocketType, server: ServerTls, arrivals: Arrivals) -> None:
         super().__init__(sock, server)
-        self.asked_at = self._empty_at = trio.current_time()
+        self._empty_at = trio.current_time()
+        """The last time at which a read from the socket found nothing."""
+        self.asked_at = self._empty_at
         self._arrivals = arrivals
         self._ahead: deque[bytes] = deque()
+        """The decrypted records that `has_ended` has read ahead, and `read` has yet to return."""
         self._has_ended = False
         try:
             arrivals.add(self.channel.fileno())
@@ -59,12 +64,12 @@ class RedisTlsStream(PortStream):
 
     @property
     def has_unread(self) -> bool:
-        """Whether `read` has a result that the kernel no longer reports."""
+        """Whether `read` has records or the end of the stream to return, which epoll cannot see."""
         return bool(self._ahead) or self._has_ended
 
     @property
     def may_read_ahead(self) -> bool:
-        """Whether `has_ended` would look at more of what the client sends."""
+        """Whether `has_ended` would read further records: TLS is open, and the buffer not full."""
         return not self._has_ended and len(self._ahead) < AHEAD_RECORDS_MAX
 
     def has_ended(self) -> bool:
@@ -78,10 +83,14 @@ class RedisTlsStream(PortStream):
         return self._has_ended
 
     def read(self) -> bytes:
-        """Return the next records, or no bytes at the end; else raise `BlockingIOError`.
+        """Return the next records, or no bytes at the end of the stream.
 
-        Small records are joined, as the kernel joins a plain client's writes. Otherwise the reply
-        to the first would break the connection of a client that has closed, and lose the others.
+        Small records are joined, as the kernel joins a plain client's writes. Otherwise, if the
+        client has already closed, the reply to its first record would reset the connection, and the
+        other records would be lost.
+
+        Raises:
+            BlockingIOError: no record has arrived.
         """
         chunk = self._next_record()
         with suppress(BlockingIOError):
@@ -95,6 +104,7 @@ class RedisTlsStream(PortStream):
         return self._ahead.popleft() if self._ahead else self._read_record()
 
     def _read_record(self) -> bytes:
+        """Return one record from the socket; no bytes if TLS has ended, or the socket is broken."""
         now = trio.current_time()
         try:
             record = b"" if self._has_ended else self.channel.recv()
@@ -104,12 +114,16 @@ class RedisTlsStream(PortStream):
         except OSError:
             record = b""
         if record:
+            # The record has arrived after the socket was last seen empty, by a read or by a poll.
             self.asked_at = max(self._empty_at, self._arrivals.empty_at(self.channel.fileno()))
         self._has_ended = not record
         return record
 
     def write_some(self, content: bytes) -> int:
-        """Return how much the kernel has taken; the next write has to begin with the rest."""
+        """Write without waiting, and return how many bytes the kernel has taken; 0 after an error.
+
+        The next write has to begin with the rest of `content`.
+        """
         try:
             return self.channel.send(content)
         except OSError:
@@ -127,7 +141,12 @@ class RedisTlsStream(PortStream):
 
 
 class RedisTls:
-    """The table `redis.tls`, with its files as they were when it was read."""
+    """The settings of the table `redis.tls`, with the certificates and keys loaded from its files.
+
+    Attributes:
+        server: performs the handshakes, and checks the certificates of clients.
+        allows_plain: whether the same port also admits clients without TLS.
+    """
 
     def __init__(self, server: ServerTls, *, allows_plain: bool) -> None:
         self.server = server
@@ -135,7 +154,7 @@ class RedisTls:
 
     @classmethod
     def read(cls, settings: Settings) -> Self:
-        """Read the files; raise `ValueError` if one of them cannot be used."""
+        """Load the files that the settings name; raise `ValueError` if one cannot be used."""
         port = settings.redis_clients
         name = "pubsub" if settings.redis is None else "redis"
         assert port is not None
@@ -150,36 +169,42 @@ class RedisTls:
         arrivals: Arrivals,
         refused: Callable[[Reason], None],
     ) -> trio.SocketStream | RedisTlsStream | None:
-        """Return the stream on which a new client is served; None if it is not.
+        """Do the handshake with a new client, and return the stream on which to serve it.
 
-        A client that sends nothing has only checked the port, and is not reported as `refused`.
+        That is `plain` itself for a client without TLS, if such clients are allowed. None means
+        that the client is not served.
+
+        `refused` is called with the reason for a refusal. It is not called for a client that sends
+        nothing, which has only checked that the port is open.
         """
-        first: bytes | None = None
+        first_byte: bytes | None = None
+        # This time-out does not count any time in which this process itself was stalled.
         with own_time.move_on_after(HANDSHAKE_S), suppress(OSError):
-            first = await plain.socket.recv(1, socket.MSG_PEEK)
-            if begins_tls(first):
+            first_byte = await plain.socket.recv(1, socket.MSG_PEEK)
+            if begins_tls(first_byte):
                 stream = RedisTlsStream(plain.socket, self.server, arrivals)
                 if await self._shake_hands(stream, scheduler, refused):
                     return stream
-                await wait_for_end(plain.socket)
-            elif first and not self.allows_plain:
+                await wait_for_end(plain.socket)  # Let the client read the TLS alert.
+            elif first_byte and not self.allows_plain:
                 refused(Reason.NOT_TLS)
                 await plain.socket.send(resp.error(REFUSALS[Reason.NOT_TLS]))
                 await wait_for_end(plain.socket)
-        return plain if self.allows_plain and not begins_tls(first) else None
+        return plain if self.allows_plain and not begins_tls(first_byte) else None
 
     async def _shake_hands(
-        self, stream: RedisTlsStream, scheduler: Scheduler, refused: Callable[[Reason], None]
+        self, stream: RedisTlsStream, scheduler: Scheduler, on_refused: Callable[[Reason], None]
     ) -> bool:
-        reason = Reason.CLIENT_SLOW
+        """Return whether the handshake succeeds; if not, close `stream` and report the reason."""
+        reason = Reason.CLIENT_SLOW  # This is reported if the handshake is cancelled.
         try:
             await stream.shake_hands(scheduler)
         except OSError as error:
-            take_refused(stream.channel.tls)
+            take_refused(stream.channel.tls)  # Discard the record of a refused certificate, if any.
             reason = Reason.TLS_BROKEN_OFF if was_broken_off(error) else reason_with_client(error)
             return False
         finally:
-            if stream.proof is None:
+            if stream.proof is None:  # The handshake has not completed.
                 stream.close()
-                refused(reason)
+                on_refused(reason)
         return True

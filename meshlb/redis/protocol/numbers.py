@@ -1,6 +1,10 @@
 """Parses numbers and times in the arguments of commands, as Redis does.
 
-An invalid number raises a `CommandError`, with `error` as its text if that is an argument.
+An invalid number raises a `CommandError`. If a function has the parameter `error`, that is the text
+of the exception, and so the client's reply.
+
+Redis computes INCRBYFLOAT in the C type `long double`. To give the same digits, `summed` imitates
+that type with exact fractions.
 """
 
 import math
@@ -11,8 +15,9 @@ from typing import Final, NamedTuple
 from meshlb.redis.keys.changes import SYNTAX, CommandError
 
 INTEGER_MAX: Final = 2**63 - 1
+"""The largest integer in Redis, whose integers have 64 bits."""
 INTEGER_MIN: Final = -(2**63)
-"""Range of an integer in Redis, which has 64 bits."""
+"""The smallest integer in Redis."""
 
 NO_INTEGER: Final = "ERR value is not an integer or out of range"
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
@@ -21,29 +26,30 @@ NO_FLOAT: Final = "ERR value is not a valid float"
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _FLOAT: Final = re.compile(rb"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?")
 _NOT_ZERO: Final = re.compile(rb"[+-]?[0.]*[1-9]")
+"""Matches a number that has a digit other than 0 before its exponent."""
 _INFINITE: Final = re.compile(rb"[+-]?inf(?:inity)?", re.IGNORECASE)
 
 FLOAT_BYTES_MAX: Final = 5 * 1024 - 1
 """The longest text that Redis reads as a number."""
 
 PRECISION: Final = 64
+"""The number of binary digits in the mantissa of a `long double` on x86."""
 LOWEST_POWER: Final = -16_382
+"""The lowest binary exponent of a normal `long double`; smaller numbers have fewer digits."""
 HIGHEST_POWER: Final = 16_383
-"""Range of `long double`, in which Redis computes: it has this many binary digits on x86.
-
-The first digit stands for a power of two between these limits; smaller numbers have fewer digits.
-"""
+"""The highest binary exponent of a `long double`."""
 
 _LEAST: Final = Decimal("1.9e-4951")
+"""The smallest magnitude, other than 0, that does not underflow in a `long double`."""
 _MOST: Final = Decimal("1.1897314953572318e+4932")
-"""Smallest and largest magnitude of a valid number; `long double` cannot hold others."""
+"""The largest magnitude that a `long double` can hold."""
 
 DECIMALS: Final = 17
-"""Digits behind the point that Redis writes."""
+"""The number of digits after the decimal point that Redis writes."""
 
 
 def integer(text: bytes, error: str = NO_INTEGER, *, least: int = INTEGER_MIN) -> int:
-    """Parse a 64-bit integer of at least `least`, without blanks, a plus or leading zeros."""
+    """Parse a 64-bit integer that is at least `least`; refuse blanks, a plus and leading zeros."""
     if _INTEGER.fullmatch(text) and least <= (number := int(text)) <= INTEGER_MAX:
         return number
     raise CommandError(error)
@@ -56,20 +62,25 @@ def decimal(text: bytes, error: str = NO_FLOAT) -> Decimal:
             number = Decimal(text.decode())
         except InvalidOperation:
             raise CommandError(error) from None
+        # Zero and infinity are valid; any other number has to fit into a `long double`.
         if not (number and number.is_finite()) or _LEAST <= abs(number) <= _MOST:
             return number
     raise CommandError(error)
 
 
 def score(text: bytes, error: str = NO_FLOAT, *, is_bound: bool = False) -> float:
-    """Parse a score of a sorted set, which may be infinite, or the bound of a range of scores.
+    """Parse a score of a sorted set, which may be infinite.
+
+    Args:
+        is_bound: whether this is a bound of a range of scores, which may also be a number that
+            is too large or too small for a `double`.
 
     Raises:
-        CommandError: the text is invalid, or a `double` cannot hold the number. A bound may be
-            greater than any number.
+        CommandError: the text is invalid, or a `double` cannot hold the score.
     """
     if _FLOAT.fullmatch(text):
         number = float(text)
+        # `float` overflows to infinity and underflows to zero; a score must do neither.
         if is_bound or (math.isfinite(number) and (number or not _NOT_ZERO.match(text))):
             return number
     elif _INFINITE.fullmatch(text):
@@ -77,44 +88,58 @@ def score(text: bytes, error: str = NO_FLOAT, *, is_bound: bool = False) -> floa
     raise CommandError(error)
 
 
-def summed(one: Decimal, other: Decimal) -> bytes:
-    """Return the sum as text, without an exponent or unnecessary zeros."""
-    if one.is_finite() and other.is_finite():
-        number, parts = _nearest(*one.as_integer_ratio())
-        more, its_parts = _nearest(*other.as_integer_ratio())
-        total, parts = _nearest(number * its_parts + more * parts, parts * its_parts)
-        if total.bit_length() <= HIGHEST_POWER + parts.bit_length():
-            return _text_of(total, parts)
+def summed(first: Decimal, second: Decimal) -> bytes:
+    """Add two numbers as `long double`, and return the text, without exponent or trailing zeros."""
+    if first.is_finite() and second.is_finite():
+        first_numerator, first_denominator = _nearest(*first.as_integer_ratio())
+        second_numerator, second_denominator = _nearest(*second.as_integer_ratio())
+        numerator, denominator = _nearest(
+            first_numerator * second_denominator + second_numerator * first_denominator,
+            first_denominator * second_denominator,
+        )
+        if numerator.bit_length() <= HIGHEST_POWER + denominator.bit_length():  # No overflow.
+            return _text_of(numerator, denominator)
     raise CommandError("ERR increment would produce NaN or Infinity")
 
 
-def _nearest(number: int, parts: int) -> tuple[int, int]:
-    """Round a fraction to the nearest `long double`, and return it as a fraction."""
-    power = number.bit_length() - parts.bit_length()
-    if abs(number) << max(0, -power) < parts << max(0, power):
-        power -= 1
-    digits = PRECISION - 1 - max(power, LOWEST_POWER)  # The digits behind the point.
-    unit = 1 << abs(digits)
-    if digits < 0:
-        return _divided(number, parts * unit) * unit, 1
-    return _divided(number * unit, parts), unit
+def _nearest(number: int, denominator: int) -> tuple[int, int]:
+    """Round a fraction to the nearest `long double`, and return its numerator and denominator."""
+    # Find the binary exponent. The difference of the bit lengths may be too high by one.
+    exponent = number.bit_length() - denominator.bit_length()
+    if abs(number) << max(0, -exponent) < denominator << max(0, exponent):
+        exponent -= 1
+
+    fraction_bits = PRECISION - 1 - max(exponent, LOWEST_POWER)
+    scale = 1 << abs(fraction_bits)
+    if fraction_bits < 0:  # The number is so large that it is rounded to a multiple of `scale`.
+        return _divided(number, denominator * scale) * scale, 1
+    return _divided(number * scale, denominator), scale
 
 
-def _divided(number: int, parts: int) -> int:
+def _divided(number: int, denominator: int) -> int:
     """Divide, and round to the nearest integer; round a tie to the even one."""
-    whole, rest = divmod(number, parts)
-    return whole + (2 * rest > parts or (2 * rest == parts and whole % 2))
+    quotient, remainder = divmod(number, denominator)
+    rounds_up = 2 * remainder > denominator or (2 * remainder == denominator and quotient % 2 == 1)
+    return quotient + 1 if rounds_up else quotient
 
 
-def _text_of(number: int, parts: int) -> bytes:
-    scaled = Decimal(_divided(abs(number) * 10**DECIMALS, parts))  # `str(int)` has a length limit.
+def _text_of(number: int, denominator: int) -> bytes:
+    """Format a fraction with at most `DECIMALS` digits after the point."""
+    # Format through `Decimal`, because `str` refuses integers with very many digits.
+    scaled = Decimal(_divided(abs(number) * 10**DECIMALS, denominator))
     digits = f"{scaled:f}".rjust(DECIMALS + 1, "0")
     text = f"{digits[:-DECIMALS]}.{digits[-DECIMALS:]}".rstrip("0").rstrip(".")
     return f"-{text}".encode() if number < 0 and text != "0" else text.encode()
 
 
 class Expiry(NamedTuple):
-    """The expiry of a key, as a command specifies it."""
+    """The expiry of a key, as a command specifies it.
+
+    Attributes:
+        amount: the number in the command, in units of `unit_ms`.
+        is_absolute: whether that is a Unix time; otherwise it counts from now.
+        command: the name of the command, for error messages.
+    """
 
     amount: int
     unit_ms: int
@@ -127,11 +152,14 @@ class Expiry(NamedTuple):
         return self.amount > 0 and not self.is_absolute
 
     def at_ms(self, now_ms: int) -> int:
-        """Return the expiry as wall-clock time; 1 for any time before 1970."""
-        at = self.amount * self.unit_ms + (0 if self.is_absolute else now_ms)
-        if not INTEGER_MIN <= self.amount * self.unit_ms <= at <= INTEGER_MAX:
+        """Return the expiry as Unix time in milliseconds.
+
+        Any time up to the start of 1970 gives 1, because 0 would mean that the key never expires.
+        """
+        expires_at_ms = self.amount * self.unit_ms + (0 if self.is_absolute else now_ms)
+        if not INTEGER_MIN <= self.amount * self.unit_ms <= expires_at_ms <= INTEGER_MAX:
             raise CommandError(f"ERR invalid expire time in '{self.command}' command")
-        return max(1, at)
+        return max(1, expires_at_ms)
 
 
 _EXPIRY_WORDS: Final = {
@@ -140,6 +168,7 @@ _EXPIRY_WORDS: Final = {
     b"EXAT": (1_000, True),
     b"PXAT": (1, True),
 }
+"""For each option, its unit in milliseconds, and whether it gives an absolute time."""
 
 
 def expiry_option(word: bytes, amount: bytes, command: str) -> Expiry:

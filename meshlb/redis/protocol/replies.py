@@ -10,7 +10,7 @@ from meshlb.redis.turns import TaskPace, slices
 
 
 class StatusReply(str):
-    """A word such as `OK`."""
+    """A simple string, such as `OK`."""
 
     __slots__ = ()
 
@@ -22,7 +22,7 @@ class ErrorReply(str):
 
 
 class TextReply(str):
-    """Text for people."""
+    """Text for people to read, which RESP3 sends as a verbatim string."""
 
     __slots__ = ()
 
@@ -75,11 +75,15 @@ NO_ARRAY: Final = _NoArray()
 
 
 PARTS_AT_ONCE_MAX: Final = 64
-"""The most pieces of a reply that are encoded without yielding: some thousand short strings."""
+"""The most pieces of a reply that are encoded without yielding to other tasks.
+
+A piece may hold hundreds of an array's strings, so this allows for thousands of short strings.
+"""
 
 
 def written(reply: Reply, dialect: ReplyDialect) -> bytes | None:
     """Encode `reply` at once; return None if it is so long that the async `write` is needed."""
+    # Shortcuts for the most common replies. `isinstance` would also match `EncodedReply`.
     if type(reply) is bytes:
         return resp.bulk(reply)
     if type(reply) is int:
@@ -91,10 +95,10 @@ def written(reply: Reply, dialect: ReplyDialect) -> bytes | None:
 
 
 async def write(reply: Reply, dialect: ReplyDialect) -> bytes:
-    """Return `reply` encoded."""
-    short = written(reply, dialect)
-    if short is not None:
-        return short
+    """Encode `reply`; if it is long, let other tasks run in between."""
+    encoded = written(reply, dialect)
+    if encoded is not None:
+        return encoded
     parts: list[bytes] = []
     pace = TaskPace()
     for part in _parts(reply, dialect):
@@ -104,7 +108,7 @@ async def write(reply: Reply, dialect: ReplyDialect) -> bytes:
 
 
 def _parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
-    """Yield the encoded `reply` in parts, each of which takes a moment."""
+    """Yield the encoded `reply` in pieces, each of which is quick to encode."""
     match reply:
         case None:
             yield dialect.null
@@ -128,17 +132,17 @@ def _parts(reply: Reply, dialect: ReplyDialect) -> Iterator[bytes]:
             yield from _map_parts(reply.items(), dialect)
         case ByKey() if dialect is not RESP2:
             yield from _map_parts(reply, dialect)
-        case MapReply() if dialect is RESP2:
-            yield from _parts([each for pair in reply for each in pair], dialect)
-        case _:
-            kind = b"~" if isinstance(reply, SetReply) and dialect is not RESP2 else b"*"
-            yield b"%b%d\r\n" % (kind, len(reply))
-            for part in slices(reply):
-                if all(type(each) is bytes for each in part):
-                    yield b"".join(map(resp.bulk, part))  # type: ignore[arg-type]  # all are bytes
+        case MapReply() if dialect is RESP2:  # Flatten the pairs.
+            yield from _parts([item for pair in reply for item in pair], dialect)
+        case _:  # Any other sequence is an array (`*`), or a set (`~`) in RESP3.
+            type_byte = b"~" if isinstance(reply, SetReply) and dialect is not RESP2 else b"*"
+            yield b"%b%d\r\n" % (type_byte, len(reply))
+            for batch in slices(reply):
+                if all(type(item) is bytes for item in batch):
+                    yield b"".join(map(resp.bulk, batch))  # type: ignore[arg-type]  # all are bytes
                 else:
-                    for each in part:
-                        yield from _parts(each, dialect)
+                    for item in batch:
+                        yield from _parts(item, dialect)
 
 
 def _map_parts(pairs: Collection[tuple[bytes, Reply]], dialect: ReplyDialect) -> Iterator[bytes]:

@@ -1,11 +1,12 @@
-"""The protocol of Redis clients: parses their requests, and encodes replies in RESP2 and RESP3.
+"""RESP, the protocol of Redis clients: parses requests, and encodes replies in RESP2 and RESP3.
 
-A request is an array of byte strings, arrives in pieces of any size, and has limits that are
-checked as soon as it announces a size. Empty lines before it are skipped.
+A request is an array of byte strings: `GET a` is sent as the lines `*2`, `$3`, `GET`, `$1` and `a`.
+It may arrive in pieces of any size. Its limits are checked as soon as it announces a size. Empty
+lines before it are skipped.
 
-A request may also be a plain line, as health checks and people with `nc` send it. The first line of
-an HTTP request is refused: otherwise a web page could make a browser send commands in the lines
-after it.
+A request may also be an inline command, a plain line of words, as health checks and people with
+`nc` send it. The first line of an HTTP request is refused: otherwise a web page could make a
+browser send commands in the lines after it.
 
 Each function that encodes returns a complete reply; `array` combines replies into one.
 """
@@ -18,23 +19,24 @@ from meshlb.errors import MeshlbError
 from meshlb.records import dataclass
 
 LINE_BYTES_MAX: Final = 32
-"""Length of a line with `*` or `$`, a number, and the end of the line."""
+"""The maximum length of a header line: `*` or `$`, a number, and CRLF."""
 
 PLAIN_LINE_BYTES_MAX: Final = 64 * 1024
-"""Length of a request as a plain line, as with Redis."""
+"""The maximum length of an inline command, as in Redis."""
 
 SMALL_BYTES: Final = 4 * 1024
 """A chunk of up to this size is parsed in one step if it is exactly one request."""
 
 _LINE_END: Final = b"\r\n"
 _ARRAY, _BULK = b"*$"
+"""The first bytes, as integers, of the header of an array and of a bulk string."""
 
 _WORD: Final = re.compile(
     rb"""(?P<bare>[^\s"']*)
     (?: "(?P<double>(?:[^"\\]|\\.)*)" | '(?P<single>(?:[^'\\]|\\'|\\(?!'))*)' )? (?:\s+|\Z)""",
     re.VERBOSE | re.DOTALL,
 )
-"""A word of a plain line; quotes may begin within it, and end it."""
+"""One word of an inline command: bare text, which may end in a part in double or single quotes."""
 
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
@@ -54,7 +56,7 @@ class RequestLimits:
 
     arguments_max: int
     size_bytes_max: int
-    """Total size of all arguments."""
+    """The maximum total size of all arguments."""
 
 
 class RequestReader:
@@ -64,19 +66,22 @@ class RequestReader:
         self.limits = limits
         self._unread: bytes | bytearray = b""
         self._at = 0
-        """Index in `_unread` up to which it was parsed."""
+        """The index in `_unread` up to which it has been parsed."""
         self._is_new = False
         """Whether `_unread` arrived in one piece, and begins with a request."""
         self.small: bytes | None = None
-        """The last request as it was sent, if it arrived alone and is small."""
+        """The raw bytes of the last request if it arrived alone and is small; otherwise None."""
         self._arguments: Request = []
+        """The complete arguments of the request that is being parsed."""
         self._missing = 0
+        """The number of arguments that this request still lacks."""
         self._size_bytes = 0
+        """The sum of the argument lengths that this request has announced so far."""
         self._next_bytes: int | None = None
         """The length of the next argument; None while that is unknown."""
 
     def add(self, chunk: bytes) -> None:
-        """Take in what the client has sent; `next` parses it."""
+        """Buffer bytes that the client has sent; `next` parses them."""
         self._is_new = self.is_between
         if self._is_new:
             self._unread = chunk
@@ -89,11 +94,14 @@ class RequestReader:
 
     @property
     def is_between(self) -> bool:
-        """Whether the next byte begins a request."""
+        """Whether no input is pending, so that the next byte to arrive begins a request."""
         return not self._unread and not self._missing
 
     def begun(self, size_bytes_max: int) -> bytes | None:
-        """Return the pending input, re-encoded for another process; None if it is too large."""
+        """Return all pending input, for another process to parse; None if it is too large.
+
+        The part of a request that has already been parsed is encoded again.
+        """
         if self._size_bytes + len(self._arguments) + len(self._unread) - self._at > size_bytes_max:
             return None
         parsed = []
@@ -113,6 +121,8 @@ class RequestReader:
         if not self._unread:
             return None
         self.small = None
+
+        # Shortcut: a new, small chunk is usually exactly one request.
         if self._is_new:
             self._is_new = False
             if len(self._unread) <= min(SMALL_BYTES, self.limits.size_bytes_max) and (
@@ -121,8 +131,9 @@ class RequestReader:
                 self.small = bytes(self._unread)
                 self._unread = b""
                 return request
+
         request = None
-        while not request and self._read_one():
+        while not request and self._read_one():  # Empty requests are skipped.
             request = self._arguments
             self._arguments = []
             self._size_bytes = 0
@@ -132,10 +143,12 @@ class RequestReader:
         return request or None
 
     def _only_one(self) -> Request | None:
-        """Return the request if there is exactly one and nothing else, as is usually the case."""
-        count, *lines = bytes(self._unread).split(_LINE_END)
+        """Return the request if the buffer is exactly one request; otherwise return None."""
+        # After the array's header, lines alternate between a length and an argument. If an argument
+        # contains CRLF, the lengths do not match, and the general parser takes over.
+        header, *lines = bytes(self._unread).split(_LINE_END)
         arguments = lines[1::2]
-        if len(arguments) > self.limits.arguments_max or count != b"*%d" % len(arguments):
+        if len(arguments) > self.limits.arguments_max or header != b"*%d" % len(arguments):
             return None
         if lines[::2] != [*[b"$%d" % len(argument) for argument in arguments], b""]:
             return None
@@ -143,7 +156,7 @@ class RequestReader:
 
     def _read_one(self) -> bool:
         """Continue parsing; return whether a request is complete now, even an empty array."""
-        if not self._arguments and not self._missing:
+        if not self._arguments and not self._missing:  # A new request begins here.
             if self._skip_empty_lines() or len(self._unread) == self._at:
                 return False
             if self._unread[self._at] != _ARRAY:
@@ -156,31 +169,32 @@ class RequestReader:
                     f"a request may have at most {self.limits.arguments_max} arguments"
                 )
             self._missing = max(0, count)
-        unread = self._unread
+
+        buffer = self._unread
         while self._missing:
             if self._next_bytes is None and not self._read_length():
                 return False
             assert self._next_bytes is not None
             start = self._at
             end = self._at + self._next_bytes
-            if len(unread) < end + len(_LINE_END):
+            if len(buffer) < end + len(_LINE_END):
                 return False
-            if not unread.startswith(_LINE_END, end):
+            if not buffer.startswith(_LINE_END, end):
                 raise RequestError("an argument is longer than its stated length")
-            self._arguments.append(bytes(unread[start:end]))
+            self._arguments.append(bytes(buffer[start:end]))
             self._at = end + len(_LINE_END)
             self._next_bytes = None
             self._missing -= 1
         return True
 
     def _skip_empty_lines(self) -> bool:
-        """Skip the empty lines that `redis-cli --pipe` sends; return whether one is incomplete."""
+        """Skip the empty lines that `redis-cli --pipe` sends; return whether a lone CR is left."""
         while self._unread.startswith(_LINE_END, self._at):
             self._at += len(_LINE_END)
         return len(self._unread) == self._at + 1 and self._unread.endswith(b"\r")
 
     def _read_plain_line(self) -> bool:
-        """Parse a request of words with blanks between them; return whether it was complete."""
+        """Parse an inline command; return False if its line has not arrived completely."""
         size_bytes_max = min(PLAIN_LINE_BYTES_MAX, self.limits.size_bytes_max)
         end = self._unread.find(b"\n", self._at, self._at + size_bytes_max)
         if end < 0:
@@ -196,7 +210,7 @@ class RequestReader:
         return True
 
     def _read_length(self) -> bool:
-        """Parse the length of the next argument; return whether it was complete."""
+        """Parse the length of the next argument; return False if it has not arrived completely."""
         length = self._number(_BULK)
         if length is None:
             return False
@@ -209,19 +223,19 @@ class RequestReader:
         return True
 
     def _number(self, kind: int) -> int | None:
-        """Return the number after `kind` in the next line, or None while that is incomplete."""
-        unread = self._unread
+        """Parse a header line that begins with `kind`; return its number, or None if incomplete."""
+        buffer = self._unread
         start = self._at
-        if len(unread) == start:
+        if len(buffer) == start:
             return None
-        if unread[start] != kind:
-            raise RequestError(f"expected {chr(kind)!r}, got {chr(unread[start])!r}")
-        end = unread.find(_LINE_END, start, start + LINE_BYTES_MAX)
+        if buffer[start] != kind:
+            raise RequestError(f"expected {chr(kind)!r}, got {chr(buffer[start])!r}")
+        end = buffer.find(_LINE_END, start, start + LINE_BYTES_MAX)
         if end < 0:
-            if len(unread) >= start + LINE_BYTES_MAX:
+            if len(buffer) >= start + LINE_BYTES_MAX:
                 raise RequestError("a length field is too long")
             return None
-        digits = unread[start + 1 : end]
+        digits = buffer[start + 1 : end]
         if not digits.isdigit() and not digits.removeprefix(b"-").isdigit():
             raise RequestError("a length is not a number")
         self._at = end + len(_LINE_END)
@@ -229,32 +243,41 @@ class RequestReader:
 
 
 def words_of(text: bytes) -> Request:
-    """Split a plain line into words. Within double quotes a backslash begins an escape, as in C.
+    """Split an inline command into words. Within double quotes, a backslash escapes as in C.
 
     Raises:
         RequestError: quotes are not closed, or are followed by something other than a blank.
     """
     words: Request = []
-    at = 0
+    index = 0
     text = text.strip()
-    while at < len(text):
-        match = _WORD.match(text, at)
+    while index < len(text):
+        match = _WORD.match(text, index)
         if match is None:
             raise RequestError("unbalanced quotes in request")
-        bare, double, single = match.groups()
-        quoted = (single or b"").replace(b"\\'", b"'")
-        words.append(bare + (quoted if double is None else _ESCAPE.sub(_unescaped, double)))
-        at = match.end()
+        bare, double_quoted, single_quoted = match.groups()
+        single_quoted_text = (single_quoted or b"").replace(b"\\'", b"'")
+        words.append(
+            bare
+            + (
+                single_quoted_text
+                if double_quoted is None
+                else _ESCAPE.sub(_unescaped, double_quoted)
+            )
+        )
+        index = match.end()
     return words
 
 
 def _unescaped(match: re.Match[bytes]) -> bytes:
-    code, letter = match.groups()
-    return _ESCAPED.get(letter, letter) if code is None else bytes.fromhex(code.decode())
+    hex_digits, letter = match.groups()
+    return (
+        _ESCAPED.get(letter, letter) if hex_digits is None else bytes.fromhex(hex_digits.decode())
+    )
 
 
 def line(text: str) -> bytes:
-    """Encode a status, such as `PONG`."""
+    """Encode a simple string, such as `PONG`."""
     return b"+%b\r\n" % text.encode()
 
 
@@ -277,18 +300,24 @@ def number_text(number: float) -> bytes:
 
 
 def bulk(content: bytes) -> bytes:
-    """Encode a byte string."""
+    """Encode a bulk string, which may hold any bytes."""
     return b"$%d\r\n%b\r\n" % (len(content), content)
 
 
 def array(replies: Sequence[bytes]) -> bytes:
-    """Combine encoded replies into a list."""
+    """Combine encoded replies into an array."""
     return b"*%d\r\n%b" % (len(replies), b"".join(replies))
 
 
 @dataclass(frozen=True, slots=True)
 class ReplyDialect:
-    """The encodings that differ between the two versions of the protocol."""
+    """The encodings that differ between RESP2 and RESP3, the two versions of the protocol.
+
+    Attributes:
+        null: the encoded null, for a missing value.
+        null_array: the encoded null, for a missing array.
+        push_type: the first byte of a message to a subscriber.
+    """
 
     version: int
     null: bytes
@@ -300,7 +329,7 @@ class ReplyDialect:
         return b"%b%d\r\n%b" % (self.push_type, len(replies), b"".join(replies))
 
     def mapping_head(self, pairs: int) -> bytes:
-        """Encode the beginning of a mapping, which is followed by this many names and replies."""
+        """Encode the header of a map with this many pairs; RESP2 sends a map as a flat array."""
         return b"*%d\r\n" % (2 * pairs) if self.version == RESP2.version else b"%%%d\r\n" % pairs
 
     def float(self, number: float) -> bytes:
@@ -309,7 +338,7 @@ class ReplyDialect:
         return bulk(text) if self.version == RESP2.version else b",%b\r\n" % text
 
     def text(self, text: str) -> bytes:
-        """Encode text for people."""
+        """Encode text for people to read; RESP3 sends it as a verbatim string."""
         if self.version == RESP2.version:
             return bulk(text.encode())
         content = b"txt:" + text.encode()

@@ -1,9 +1,12 @@
-"""Delivers publications to the subscribers of this node, and through the mesh to all others.
+"""Delivers published messages to the subscribers of this node, and through the mesh to all others.
 
-The hub keeps the subscriptions of this node's clients, and the counts that other members report for
-theirs. Every change is sent immediately, on the same streams as publications: a member that
-receives a client's publication already knows that client's subscriptions. Work that may concern
-thousands of subscribers or names is done in time slices (`redis.turns`).
+The hub keeps the subscriptions of this node's clients, and the subscriber counts that the other
+members report for their clients. Every change of a count is sent immediately, on the same streams
+as published messages: a member that receives a client's message already knows that client's
+subscriptions.
+
+Work that may concern thousands of subscribers or names is written as generators, in which each
+`yield` ends a step. These jobs run in time slices, in the order in which they were queued.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -46,8 +49,9 @@ MESSAGE_HEADS: Final = {
     SubscriptionKind.CHANNEL: b"3\r\n" + resp.bulk(b"message"),
     SubscriptionKind.SHARD: b"3\r\n" + resp.bulk(b"smessage"),
 }
+"""The start of a message to a subscriber, after the type byte: its item count and first item."""
 PATTERN_HEAD: Final = b"4\r\n" + resp.bulk(b"pmessage")
-"""The number of items in a message to a subscriber, and the first item."""
+"""The same for a message to the subscriber of a pattern."""
 
 T = TypeVar("T")
 
@@ -65,7 +69,7 @@ class Subscriber(Protocol):
 
 
 class Post(Protocol):
-    """Sends to the other members, as `BestEffortBroadcasts.post` does."""
+    """Sends a broadcast to the other members, as `BestEffortBroadcasts.post` does."""
 
     def __call__(self, topic: Topic[T], *payloads: T, to: NodeName | None = None) -> None:
         """Send to all members, or only to `to`, without waiting for any."""
@@ -77,15 +81,17 @@ class _Delivery:
     """The progress of a publication whose client waits for the number of receivers."""
 
     receivers: int | None = None
-    """None until all of them have been sent the publication."""
+    """The number of receivers; None until the message has been sent to all of them."""
     done: trio.Event | None = None
+    """The event that wakes the publisher; it is only created if the publisher has to wait."""
 
 
 class Hub:
     """Publish and subscribe for the clients of one node.
 
     Attributes:
-        turns: does the work that takes longer than a moment, while its `run` runs.
+        turns: the queue of jobs, such as deliveries, that run in time slices. A job that outlasts
+            its first slice continues only while the queue's `run` is running.
     """
 
     def __init__(self, post: Post) -> None:
@@ -94,6 +100,7 @@ class Hub:
         self._remote = RemoteSubscribers()
         self._cutter = PartCutter()
         self._joiners: dict[NodeName, PartJoiner] = defaultdict(PartJoiner)
+        """For each peer, the parts that have arrived of a long message."""
         self.clients: set[Subscriber] = set()
         """All clients that are connected to this node, with or without subscriptions."""
         self.counters = PubsubCounters()
@@ -102,11 +109,11 @@ class Hub:
     # Called for clients ------------------------------------------------------------------
 
     def has_room(self, more_bytes: int) -> bool:
-        """Return whether there is room for further subscriptions that take `more_bytes`."""
+        """Return whether further subscriptions that take `more_bytes` fit into the memory limit."""
         return self._local.has_room(more_bytes)
 
     def subscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
-        """Subscribe `client` to `names`, to none of which it subscribes yet."""
+        """Subscribe `client` to `names`; it must not be subscribed to any of them yet."""
         self._change(self._local.add, client, names)
 
     def unsubscribe(self, client: Subscriber, names: Iterable[SubscribedName]) -> None:
@@ -114,10 +121,11 @@ class Hub:
         self._change(self._local.remove, client, names)
 
     def publish(self, publication: Publication) -> int | Awaitable[int]:
-        """Send to all subscribers: immediately to as many as one turn allows, to the others later.
+        """Send a message to all subscribers: now as far as the time slice allows, else later.
 
         Returns:
-            The number of subscribers, according to the last reports for those of other nodes.
+            The number of subscribers, or an awaitable of it if the delivery is not finished. For
+            other nodes, the number follows their last reports.
         """
         self.counters.published += 1
         self._post(PUBLICATIONS, *self._cutter.cut(publication))
@@ -131,19 +139,19 @@ class Hub:
         return bool(self._local.total or self._remote.counts())
 
     def tell(self, publication: Publication) -> None:
-        """Send to all subscribers, without waiting for the delivery."""
+        """Publish a message for which no client awaits a count, such as a keyspace notification."""
         self.turns.begin(self._publish_uncounted(publication))
 
     def count(self, name: SubscribedName) -> int:
         """Return how many clients of all nodes subscribe to exactly `name`."""
         return self._local.count(name) + self._remote.counts().get(name, 0)
 
-    async def names(self, kind: SubscriptionKind, wanted: re.Pattern[bytes]) -> list[bytes]:
-        """Return the names of one kind that match `wanted` and have a subscriber at any node."""
+    async def names(self, kind: SubscriptionKind, pattern: re.Pattern[bytes]) -> list[bytes]:
+        """Return the names of one kind that match `pattern` and have a subscriber at any node."""
         found: dict[bytes, None] = {}
         pace = TaskPace()
         for name in [*self._local.names(), *self._remote.counts()]:
-            if name.kind is kind and wanted.fullmatch(name.text):
+            if name.kind is kind and pattern.fullmatch(name.text):
                 found[name.text] = None
             await pace.step()
         return list(found)
@@ -152,10 +160,10 @@ class Hub:
         """Return how many subscriptions this node's clients have."""
         return self._local.total
 
-    # Called for members ------------------------------------------------------------------
+    # Called for other members ------------------------------------------------------------
 
     def opened(self, peer: NodeName) -> None:
-        """Send all subscriptions to `peer`, which can be reached now and may not know them."""
+        """Send all subscriber counts to `peer`, which has just connected and may not know them."""
         self.turns.begin(self._send_snapshot(peer))
 
     def closed(self, peer: NodeName) -> None:
@@ -180,26 +188,29 @@ class Hub:
 
     def _change(
         self,
-        act: Callable[[Subscriber, SubscribedName], None],
+        update: Callable[[Subscriber, SubscribedName], None],
         client: Subscriber,
         names: Iterable[SubscribedName],
     ) -> None:
-        changed = {}
+        """Add or remove subscriptions with `update`, and broadcast the new counts."""
+        new_counts = {}
         for name in names:
-            act(client, name)
-            changed[name] = self._local.count(name)
-        if changed:
-            self._post(SUBSCRIPTIONS, *pages(changed))
+            update(client, name)
+            new_counts[name] = self._local.count(name)
+        if new_counts:
+            self._post(SUBSCRIPTIONS, *pages(new_counts))
 
     def _send_snapshot(self, peer: NodeName) -> Work:
+        """Send all subscriber counts to `peer`; they replace all that it has from this node."""
         names = self._local.names()
         is_snapshot = True
-        for part in slices(names) if names else [names]:
-            # Changes since the first part were also announced separately.
-            counts = {name: self._local.count(name) for name in part}
+        # Without any names, an empty snapshot is sent, which clears the peer's counts.
+        for batch in slices(names) if names else [names]:
+            # Counts that change between the batches are also broadcast separately.
+            counts = {name: self._local.count(name) for name in batch}
             self._post(SUBSCRIPTIONS, *pages(counts, is_snapshot=is_snapshot), to=peer)
             is_snapshot = False
-            yield from repeat(None, len(part))
+            yield from repeat(None, len(batch))  # Charge the time slice one step for each name.
 
     def _apply_counts(
         self, peer: NodeName, counts: Mapping[SubscribedName, int], *, is_snapshot: bool
@@ -207,39 +218,44 @@ class Hub:
         if is_snapshot:
             yield from self._remote.forget(peer)
         self._remote.change(peer, counts)
-        yield from repeat(None, len(counts))
+        yield from repeat(None, len(counts))  # Charge the time slice one step for each name.
 
     def _publish_uncounted(self, publication: Publication) -> Work:
-        for receivers in self._remote.receivers(publication.channel):
-            if receivers:
+        """Deliver a message here, and broadcast it only if another node has a subscriber for it."""
+        for remote_count in self._remote.receivers(publication.channel):
+            if remote_count:
                 self._post(PUBLICATIONS, *self._cutter.cut(publication))
                 break
             yield
         yield from self._deliver(publication)
 
     def _deliver(self, publication: Publication, delivery: _Delivery | None = None) -> Work:
-        """Send a publication to this node's subscribers; count those of all nodes in `delivery`."""
+        """Send a published message to this node's subscribers.
+
+        If `delivery` is given, store in it the number of subscribers at all nodes.
+        """
         channel, message = publication
-        encoded: dict[bytes, bytes] = {}
-        encoded_for = channel
+        # The message is encoded once for each subscribed name and version of RESP.
+        by_push_type: dict[bytes, bytes] = {}
+        encoded_name = channel
         count = 0
         try:
             for receiver in self._local.receivers(channel):
-                if receiver is not None:
+                if receiver is not None:  # None is a pattern that was compared and did not match.
                     name, client = receiver
-                    if name is not encoded_for:
-                        encoded = {}
-                        encoded_for = name
+                    if name is not encoded_name:
+                        by_push_type = {}
+                        encoded_name = name
                     push_type = client.dialect.push_type
-                    if push_type not in encoded:
-                        encoded[push_type] = _message(push_type, name, channel.text, message)
-                    client.send(encoded[push_type])
+                    if push_type not in by_push_type:
+                        by_push_type[push_type] = _message(push_type, name, channel.text, message)
+                    client.send(by_push_type[push_type])
                     count += 1
                     self.counters.delivered += 1
                 yield
             if delivery is not None:
-                for receivers in self._remote.receivers(channel):
-                    count += receivers
+                for remote_count in self._remote.receivers(channel):
+                    count += remote_count
                     yield
         finally:  # The publisher must not wait forever after an internal error.
             if delivery is not None:

@@ -1,7 +1,7 @@
-"""The messages with which nodes exchange publications and subscriber counts.
+"""The payloads with which nodes exchange published messages and subscriber counts.
 
-Both are split into parts to fit into broadcasts. The parts from one sender arrive in order; if a
-part is missing, the whole publication is lost.
+Both are split into parts, so that each part fits into one broadcast. The parts from one sender
+arrive in order; if a part is missing, the whole publication is lost.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -17,13 +17,13 @@ from meshlb.wire.topics import PayloadCodec
 # Publications ------------------------------------------------------------------------------
 
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Size of a message and the name of its channel together. A larger publication is refused."""
+"""The maximum size of a message plus its channel's name. A larger publication is refused."""
 
 PART_BYTES: Final = PAYLOAD_BYTES_MAX - 32
-"""How much of a publication one part carries."""
+"""How much of a publication one part carries; the rest of the payload is for its other fields."""
 
 PARTS_MAX: Final = MESSAGE_BYTES_MAX // PART_BYTES + 2
-"""Parts of one publication; one that announces more is dropped."""
+"""The most parts of one publication; a publication that announces more is dropped."""
 
 
 class Publication(NamedTuple):
@@ -37,21 +37,23 @@ class PublicationPart(NamedTuple):
     """A part of a publication that fits into a broadcast."""
 
     number: int
-    """Number of the publication."""
+    """The sender's sequence number of the publication, which all its parts share."""
     place: int
-    """Index of the part within the publication, from 0."""
+    """The index of this part within the publication, from 0."""
     parts: int
+    """The number of parts that the publication has."""
     data: bytes
 
 
 _WHOLE: Final = PayloadCodec(tuple[SubscriptionKind, bytes, bytes])
-"""The kind of the channel, its name, and the message."""
+"""Encodes a publication before it is split: the channel's kind, its name, and the message."""
 
-_new: Final = tuple.__new__  # The constructor of a named tuple takes three times as long.
+_new: Final = tuple.__new__
+"""Builds a named tuple in a third of the time that its constructor takes."""
 
 
 def publication_at(kind: SubscriptionKind, channel: bytes, message: bytes) -> Publication:
-    """Return the publication of `message` at a channel."""
+    """Return a `Publication` of `message` on a channel, faster than its constructor would."""
     return _new(Publication, (_new(SubscribedName, (kind, channel)), message))
 
 
@@ -64,19 +66,21 @@ class PartCutter:
     def cut(self, publication: Publication) -> list[PublicationPart]:
         """Return the parts of a publication, in the order in which they have to arrive."""
         (kind, text), message = publication
-        whole = _WHOLE.pack((kind, text, message))
+        packed = _WHOLE.pack((kind, text, message))
         self._number += 1
-        if len(whole) <= PART_BYTES:
-            return [_new(PublicationPart, (self._number, 0, 1, whole))]
-        count = -(-len(whole) // PART_BYTES)
+        if len(packed) <= PART_BYTES:
+            return [_new(PublicationPart, (self._number, 0, 1, packed))]
+        count = -(-len(packed) // PART_BYTES)  # Divide, rounding up.
         return [
-            PublicationPart(self._number, at, count, whole[at * PART_BYTES : (at + 1) * PART_BYTES])
-            for at in range(count)
+            PublicationPart(
+                self._number, index, count, packed[index * PART_BYTES : (index + 1) * PART_BYTES]
+            )
+            for index in range(count)
         ]
 
 
 class PartJoiner:
-    """Joins the parts of the publications of one other member."""
+    """Reassembles the publications of one other member from their parts."""
 
     def __init__(self) -> None:
         self._number = 0
@@ -94,18 +98,19 @@ class PartJoiner:
         if count == 1:
             self._parts.clear()
             return publication_at(*_WHOLE.unpack(data))
+
         if index == 0:
             self._number = number
             self._parts = []
         elif number != self._number or index != len(self._parts):
-            self._parts = []
+            self._parts = []  # A part was lost, so drop the whole publication.
             return None
         self._parts.append(data)
         if index + 1 < count:
             return None
-        whole = b"".join(self._parts)
+        packed = b"".join(self._parts)
         self._parts = []
-        return publication_at(*_WHOLE.unpack(whole))
+        return publication_at(*_WHOLE.unpack(packed))
 
 
 # Subscriptions -----------------------------------------------------------------------------
@@ -115,7 +120,7 @@ COUNT_MAX: Final = 2**31 - 1
 
 
 class SubscriberCount(NamedTuple):
-    """The number of clients that subscribe to a channel or pattern."""
+    """The `number` of clients that subscribe to the channel or pattern `text`."""
 
     kind: SubscriptionKind
     text: bytes
@@ -146,4 +151,5 @@ def pages(
     """Yield the payloads that report these subscriber counts, in the order for sending."""
     counts = (SubscriberCount(*name, number) for name, number in by_name.items())
     for number, page in enumerate(paginate(counts)):
+        # Only the first page of a snapshot replaces the earlier counts; the others add to it.
         yield SubscriberCounts(is_snapshot and number == 0, page)

@@ -10,15 +10,15 @@ from meshlb.model import NodeName
 from meshlb.redis.protocol.patterns import compiled, literal_prefix
 
 NAME_BYTES_MAX: Final = 8 * 1024
-"""The longest channel or pattern that can be subscribed to; a broadcast has room for its name."""
+"""The longest channel or pattern that can be subscribed to; a name has to fit into a broadcast."""
 
 SUBSCRIPTION_BYTES: Final = 64
-"""Size of a subscription in addition to its name."""
+"""The memory that is charged for a subscription, in addition to its name."""
 
 SUBSCRIPTIONS_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Size of all subscriptions of one node: more than a million with names as Socket.IO has them.
+"""The memory limit for all subscriptions of one node; further subscriptions are refused.
 
-Further ones are refused.
+It is enough for more than a million subscriptions with names like those of Socket.IO.
 """
 
 Client = TypeVar("Client")
@@ -46,16 +46,19 @@ class SubscribedName(NamedTuple):
 
 
 class Patterns:
-    """All patterns that have a subscriber, by the literal text that they begin with.
+    """All patterns that have a subscriber, indexed by their literal prefix.
 
-    An application may have a pattern for each of its tenants. So a channel is compared only with
-    the patterns whose literal beginning it shares; finding them takes one look-up for each length
-    of such a beginning. A pattern is compiled when it is first compared, because that takes longer
-    than everything else.
+    An application may have a pattern for each of its tenants, such as `tenant17:*`. So a channel is
+    compared only with the patterns whose prefix it starts with; finding them takes one look-up for
+    each length that a prefix has. A pattern is compiled only when it is first compared, because
+    compiling takes longer than everything else.
     """
 
     def __init__(self) -> None:
         self._by_prefix: dict[int, dict[bytes, dict[SubscribedName, re.Pattern[bytes] | None]]] = {}
+        """The patterns by prefix length, then by prefix; each with its regex, or None until
+        compiled.
+        """
 
     def add(self, name: SubscribedName) -> None:
         """Add the pattern `name`."""
@@ -65,17 +68,18 @@ class Patterns:
     def remove(self, name: SubscribedName) -> None:
         """Remove the pattern `name`, which must exist."""
         prefix = literal_prefix(name.text)
-        of_length = self._by_prefix[len(prefix)]
-        del of_length[prefix][name]
-        if not of_length[prefix]:
-            del of_length[prefix]
-            if not of_length:
+        same_length = self._by_prefix[len(prefix)]
+        del same_length[prefix][name]
+        if not same_length[prefix]:
+            del same_length[prefix]
+            if not same_length:
                 del self._by_prefix[len(prefix)]
 
     def matching(self, channel: SubscribedName) -> Iterable[SubscribedName | None]:
-        """Return `channel`, then the patterns that match it, and None for each one that does not.
+        """Return the names that match `channel`: the channel itself, and then the patterns.
 
-        Patterns may be added and removed during the iteration.
+        Each pattern that is compared but does not match gives a None, so that the caller can count
+        the work, and pause. Patterns may be added and removed during the iteration.
         """
         if self._by_prefix and channel.kind is SubscriptionKind.CHANNEL:
             return self._compare(channel)
@@ -86,12 +90,12 @@ class Patterns:
         for length in tuple(self._by_prefix):
             candidates = self._by_prefix.get(length, {}).get(channel.text[:length], {})
             for name, expression in tuple(candidates.items()):
-                if name.text[length:] == b"*":  # Every channel with this beginning matches.
+                if name.text[length:] == b"*":  # Every channel with this prefix matches.
                     yield name
                     continue
                 if expression is None:
                     expression = compiled(name.text)
-                    if name in candidates:
+                    if name in candidates:  # It may have been removed during a `yield`.
                         candidates[name] = expression
                 yield name if expression.fullmatch(channel.text) else None
 
@@ -101,13 +105,14 @@ class Subscriptions(Generic[Client]):
 
     def __init__(self) -> None:
         self._clients: dict[SubscribedName, dict[Client, None]] = {}
+        """The subscribers of each name; each inner dict is an ordered set."""
         self._patterns = Patterns()
         self._size_bytes = 0
         self.total = 0
-        """Number of subscriptions."""
+        """The number of subscriptions."""
 
     def has_room(self, more_bytes: int) -> bool:
-        """Return whether there is room for further subscriptions that take `more_bytes`."""
+        """Return whether further subscriptions that take `more_bytes` fit into the memory limit."""
         return self._size_bytes + more_bytes <= SUBSCRIPTIONS_BYTES_MAX
 
     def add(self, client: Client, name: SubscribedName) -> None:
@@ -141,9 +146,10 @@ class Subscriptions(Generic[Client]):
         return len(self._clients.get(name, ()))
 
     def receivers(self, channel: SubscribedName) -> Iterator[tuple[SubscribedName, Client] | None]:
-        """Yield the clients that get what is published at `channel`, with their subscribed names.
+        """Yield each client that gets what is published on `channel`, as (subscribed name, client).
 
-        Clients may come and go during the iteration. None stands for a pattern that does not match.
+        A None stands for a pattern that was compared but does not match, so that the caller can
+        count that work too. Clients may subscribe and unsubscribe during the iteration.
         """
         for name in self._patterns.matching(channel):
             if name is None:
@@ -151,7 +157,7 @@ class Subscriptions(Generic[Client]):
                 continue
             clients = self._clients.get(name, {})
             for client in tuple(clients):
-                if client in clients:
+                if client in clients:  # It may have unsubscribed during a `yield`.
                     yield name, client
 
 
@@ -162,12 +168,13 @@ class RemoteSubscribers:
         self._by_member: dict[NodeName, dict[SubscribedName, int]] = {}
         self._sizes_bytes: Counter[NodeName] = Counter()
         self._sums: Counter[SubscribedName] = Counter()
+        """The number of subscribers to each name, summed over all other nodes."""
         self._patterns = Patterns()
 
     def change(self, member: NodeName, counts: Mapping[SubscribedName, int]) -> None:
         """Store the counts that `member` reports; its counts for other names stay as they are.
 
-        Names beyond the limit of one node are ignored.
+        Names that would take the member beyond `SUBSCRIPTIONS_BYTES_MAX` are ignored.
         """
         stored = self._by_member.setdefault(member, {})
         for name, count in counts.items():
@@ -182,7 +189,7 @@ class RemoteSubscribers:
     def forget(self, member: NodeName) -> Iterator[None]:
         """Drop all counts of `member`, which is gone or about to report all of them again.
 
-        This is done step by step; `change` may be called only after the last step.
+        This generator yields after each name. Call `change` only after it is exhausted.
         """
         self._sizes_bytes.pop(member, None)
         for name, count in self._by_member.pop(member, {}).items():
@@ -194,21 +201,26 @@ class RemoteSubscribers:
         return self._sums
 
     def receivers(self, channel: SubscribedName) -> Iterator[int]:
-        """Yield numbers whose sum is the number of subscriptions that match `channel`.
+        """Yield the other nodes' subscriber count for each name that is compared with `channel`.
 
-        A client with two matching subscriptions is counted twice.
+        The sum is the number of subscriptions that match. A client with two matching subscriptions
+        is counted twice.
         """
         for name in self._patterns.matching(channel):
             yield 0 if name is None else self._sums.get(name, 0)
 
     def _add(self, name: SubscribedName, difference: int) -> None:
+        """Add `difference` to the total for `name`, and keep the index of patterns up to date."""
         had_subscribers = name in self._sums
         self._sums[name] += difference
         has_subscribers = bool(self._sums[name])
         if not has_subscribers:
             del self._sums[name]
         if name.kind is SubscriptionKind.PATTERN and has_subscribers != had_subscribers:
-            (self._patterns.add if has_subscribers else self._patterns.remove)(name)
+            if has_subscribers:
+                self._patterns.add(name)
+            else:
+                self._patterns.remove(name)
 
 
 def size_bytes(name: SubscribedName) -> int:

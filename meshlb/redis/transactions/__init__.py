@@ -1,1 +1,1 @@
-"""Changes of several keys at once, by MULTI, by scripts, and by single commands."""
+"""Atomic changes of several keys: by MULTI and EXEC, by scripts, and by single commands."""

@@ -3,6 +3,10 @@
 `at_once` runs the commands on a snapshot, and starts again if another client has changed one of the
 keys before the commit. `carry_out_in_order` also combines pipelined requests, such as `SET a 1`,
 `SET b 2` and `SET c 3`, into one commit, which saves round trips through the cluster.
+
+Commands come as plans (`CommandPlan`), which have one step for each key: a function from the key's
+content to its new content and a reply. A command that needs a transaction has the placeholder
+`several_keys` as its step, and its real work in `plan.several`.
 """
 
 import random
@@ -27,31 +31,35 @@ from meshlb.redis.transactions.transaction import Watched
 from meshlb.redis.turns import TaskPace
 
 ATTEMPTS_MAX: Final = 12
-"""The most tries of a transaction whose keys others keep changing; then the reply is TRYAGAIN."""
+"""The most attempts of a transaction that keeps meeting conflicts; then the reply is TRYAGAIN."""
 
 QUICK_ATTEMPTS_MAX: Final = 6
-"""The number of tries before a transaction locks its keys, which takes a round trip per key."""
+"""The number of attempts before a transaction locks its keys, which takes a round trip per key."""
 
 TOGETHER_ATTEMPTS_MAX: Final = 2
-"""The number of tries for pipelined requests that are combined only for speed."""
+"""The number of attempts for pipelined requests that are combined only for speed."""
 
 PAUSE_S: Final = 0.001
-"""The longest pause after the first try; after each further one it may be twice as long."""
+"""The longest pause after the first attempt; the limit doubles with each further attempt."""
 
 TOGETHER_BYTES_MAX: Final = 16 * 1024 * 1024
 """The most bytes in the values of combined requests; a value counts once for each request on it.
 
-The reply to each request may contain all of it. Beyond the limit, each request waits until its
-client has read the replies before.
+The reply to each request may contain the whole value. Beyond the limit, the requests are not
+combined, so that each waits until the client has read the earlier replies.
 """
 
 TRANSACTIONS_MAX: Final = 32
-"""The most transactions of a client that are combined; others on the same keys wait for all."""
+"""The most pipelined transactions of a client that are combined into one.
+
+Other transactions on the same keys have to wait for all of them.
+"""
 
 READ_AT_ONCE_MAX: Final = 64
 """How many keys are read between two checks of `TOGETHER_BYTES_MAX`."""
 
 Tell: TypeAlias = Callable[[Sequence[Reply]], Awaitable[None]]
+"""Sends replies to the client, and waits if the client has too much left to read."""
 
 T = TypeVar("T")
 
@@ -64,12 +72,13 @@ async def at_once(
     watched: Watched | None = None,
     attempts_max: int = ATTEMPTS_MAX,
 ) -> T:
-    """Run `work` on a copy of `keyspace`, and commit its changes atomically.
+    """Run `work` on a snapshot of `keyspace`, commit its changes atomically, and return its result.
 
     Args:
         work: may be called several times; only the last call has an effect.
-        keys: those that `work` certainly needs, by database: it is faster to read them together.
-        watched: the versions that other keys must have.
+        keys: the (database, key) pairs that `work` certainly needs; reading them together is
+            faster.
+        watched: the versions that the keys named in WATCH must still have.
         attempts_max: how often to try while others change the same keys.
 
     Raises:
@@ -79,47 +88,59 @@ async def at_once(
     keys = [*keys]
     async with AsyncExitStack() as stack:
         is_queued = False
-        for number in range(attempts_max):
-            if not is_queued and (number or keyspace.queue.is_wanted(keys)):
+        for attempt in range(attempts_max):
+            # After a conflict, or if a queue for these keys exists already, wait for this node's
+            # other transactions on the keys instead of competing with them.
+            if not is_queued and (attempt > 0 or keyspace.queue.is_wanted(keys)):
                 await stack.enter_async_context(keyspace.queue.turn(keys))
                 is_queued = True
-            copy = keyspace.begin()
-            is_patient = number >= QUICK_ATTEMPTS_MAX
+
+            snapshot = keyspace.begin()
+            locks_keys = attempt >= QUICK_ATTEMPTS_MAX
             try:
-                await copy.look_at(keys, watched or {}, is_patient=is_patient)
-                answer = await work(copy)
+                await snapshot.look_at(keys, watched or {}, is_patient=locks_keys)
+                result = await work(snapshot)
             except BaseException:
-                copy.abort()
+                snapshot.abort()
                 raise
-            if await copy.commit():
-                return answer
-            await trio.sleep(random.uniform(0, PAUSE_S * 2**number))
+            if await snapshot.commit():
+                return result
+            await trio.sleep(random.uniform(0, PAUSE_S * 2**attempt))
     raise ValuesError("TRYAGAIN", "other clients keep changing these keys; nothing was changed")
 
 
-async def carry_out_in_order(keyspace: Keyspace, plans: Sequence[CommandPlan], tell: Tell) -> None:
-    """Execute `plans` with one step each, and pass the replies to `tell`, including errors.
+async def carry_out_in_order(
+    keyspace: Keyspace, plans: Sequence[CommandPlan], send_replies: Tell
+) -> None:
+    """Execute pipelined `plans` with one step each, and send their replies, including errors.
 
     Nobody sees the effect of a plan without the effects of those before it. Plans on different keys
-    are combined into one change. If that is impossible, each waits for those before it, and for
-    `tell`.
+    are combined into one atomic change. If that is impossible, each plan waits for those before it,
+    and for `send_replies` to take their replies.
     """
+    # If any plan needs a transaction, the others run within transactions too.
     if any(plan.steps[0].change is several_keys for plan in plans):
         for start in range(0, len(plans), TRANSACTIONS_MAX):
-            await tell(await _as_transaction(keyspace, plans[start : start + TRANSACTIONS_MAX]))
+            await send_replies(
+                await _as_transaction(keyspace, plans[start : start + TRANSACTIONS_MAX])
+            )
         return
-    runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
-    if len(runs) > 1 and keyspace.values.may_divide:
+
+    same_key_runs = [[*run] for _, run in groupby(plans, lambda plan: plan.steps[0].key)]
+    if len(same_key_runs) > 1 and keyspace.values.may_divide:
         try:
-            await tell(await _together(keyspace, plans))
+            await send_replies(await _together(keyspace, plans))
             return
         except NoMajorityError as error:
-            await tell([failure(error)] * len(plans))
+            # The change may still take effect, so the plans must not run again.
+            await send_replies([failure(error)] * len(plans))
             return
         except (CommandError, ValuesError):
-            pass  # They hold too much: execute them separately, so that each has its own reply.
-    for run in runs:
-        await tell(await _one_by_one(keyspace, run))
+            # For example, the keys hold too much, or others keep changing them. Execute the plans
+            # separately, so that each gets its own reply.
+            pass
+    for run in same_key_runs:
+        await send_replies(await _one_by_one(keyspace, run))
 
 
 async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
@@ -127,31 +148,32 @@ async def _as_transaction(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> l
 
     After a `NoMajorityError` none is run again: all get that error.
     """
-    named = {(keyspace.number, key) for plan in plans for key in plan.keys}
+    named_keys = {(keyspace.number, key) for plan in plans for key in plan.keys}
 
-    async def work(copy: Keyspace) -> list[Reply]:
-        return [await _within(copy, plan) for plan in plans]
+    async def work(snapshot: Keyspace) -> list[Reply]:
+        return [await _within(snapshot, plan) for plan in plans]
 
     try:
-        return await at_once(keyspace, work, named)
+        return await at_once(keyspace, work, named_keys)
     except (CommandError, ValuesError) as error:
         if len(plans) == 1 or isinstance(error, NoMajorityError):
             return [failure(error)] * len(plans)
     return [reply for plan in plans for reply in await _as_transaction(keyspace, [plan])]
 
 
-async def _within(copy: Keyspace, plan: CommandPlan) -> Reply:
+async def _within(snapshot: Keyspace, plan: CommandPlan) -> Reply:
     """Execute `plan` within a transaction; return an error as its reply."""
     try:
-        return await carry_out(copy, plan)
+        return await carry_out(snapshot, plan)
     except CommandError as error:
         return failure(error)
 
 
 async def carry_out(keyspace: Keyspace, plan: CommandPlan) -> Reply:
-    """Execute `plan` like `Keyspace.carry_out`, even if it needs a transaction."""
+    """Execute `plan` like `Keyspace.carry_out`, but start a transaction if it needs one."""
     if plan.several is None:
         return await keyspace.carry_out(plan)
+    # The command may get by with its own steps; they raise if they need other keys after all.
     if plan.steps and plan.steps[0].change is not several_keys:
         with suppress(SeveralKeysError):
             return await keyspace.carry_out(plan)
@@ -162,88 +184,99 @@ async def carry_out(keyspace: Keyspace, plan: CommandPlan) -> Reply:
 
 
 async def change_at_once(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply] | None:
-    """Execute `plans` with one step each atomically; each key is read when it is written.
+    """Execute `plans` with one step each atomically, without reading a snapshot first.
+
+    Each key is read in the same round trip in which it is locked for the write.
 
     Returns:
-        Their replies, including errors; None if nothing was done, because it needs `at_once`.
+        Their replies, including errors. None if nothing was done, because the plans need a full
+        transaction (`at_once`).
 
     Raises:
         CommandError, ValuesError: nothing was done, or the outcome is unknown (the error says so).
     """
     by_key = _numbers_by_key(plans)
-    if any(all(plans[number].may_overlap for number in numbers) for numbers in by_key.values()):
-        return None  # A claim on a key that is only read would make others wait.
-    changes = {key: _changes_of(plans, numbers) for key, numbers in by_key.items()}
-    found = await keyspace.change_at_once(changes, read_bytes_max=TOGETHER_BYTES_MAX)
-    if found is None:
+    if any(all(plans[index].may_overlap for index in indexes) for indexes in by_key.values()):
+        return None  # One of the keys is only read, and locking it would make others wait.
+    changes = {key: _changes_of(plans, indexes) for key, indexes in by_key.items()}
+    replies_by_key = await keyspace.change_at_once(changes, read_bytes_max=TOGETHER_BYTES_MAX)
+    if replies_by_key is None:
         return None
-    return _replies_to(plans, zip(by_key.values(), found, strict=True))
+    return _replies_to(plans, zip(by_key.values(), replies_by_key, strict=True))
 
 
 def _numbers_by_key(plans: Sequence[CommandPlan]) -> dict[bytes, list[int]]:
-    """Return the indexes of the `plans` for each key."""
+    """Return, for each key, the indexes of the `plans` that concern it."""
     by_key: dict[bytes, list[int]] = {}
-    for number, plan in enumerate(plans):
-        by_key.setdefault(plan.steps[0].key, []).append(number)
+    for index, plan in enumerate(plans):
+        by_key.setdefault(plan.steps[0].key, []).append(index)
     return by_key
 
 
-def _changes_of(plans: Sequence[CommandPlan], numbers: Sequence[int]) -> CombinedChange:
-    return CombinedChange([plans[number].steps[0].change for number in numbers])
+def _changes_of(plans: Sequence[CommandPlan], indexes: Sequence[int]) -> CombinedChange:
+    return CombinedChange([plans[index].steps[0].change for index in indexes])
 
 
 def _replies_to(
-    plans: Sequence[CommandPlan], found: Iterable[tuple[Sequence[int], Sequence[Reply]]]
+    plans: Sequence[CommandPlan], replies_by_key: Iterable[tuple[Sequence[int], Sequence[Reply]]]
 ) -> list[Reply]:
-    """Return the replies in the order of `plans`; `found` has them with their plans' indexes."""
+    """Return the replies in the order of `plans`.
+
+    `replies_by_key` has a pair for each key: the indexes of its plans, and their steps' replies.
+    """
     replies: list[Reply] = [None] * len(plans)
-    for numbers, some in found:
-        for number, reply in zip(numbers, some, strict=True):
-            replies[number] = reply_of(plans[number], [reply])
+    for indexes, step_replies in replies_by_key:
+        for index, reply in zip(indexes, step_replies, strict=True):
+            replies[index] = reply_of(plans[index], [reply])
     return replies
 
 
 async def _together(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
-    """Execute `plans` atomically: each key is read and written once.
+    """Execute pipelined `plans` as one atomic change, in which each key is read and written once.
 
     Raises:
-        CommandError: the keys hold too much.
+        CommandError: the keys hold more than `TOGETHER_BYTES_MAX`.
         ValuesError: nothing was done, or the outcome is unknown (the error says so).
     """
-    done = await change_at_once(keyspace, plans)
-    if done is not None:
-        return done
+    direct_replies = await change_at_once(keyspace, plans)
+    if direct_replies is not None:
+        return direct_replies
     by_key = _numbers_by_key(plans)
 
-    async def work(copy: Keyspace) -> list[Reply]:
+    async def work(snapshot: Keyspace) -> list[Reply]:
         held_bytes = 0
         keys = [*by_key]
         for start in range(0, len(keys), READ_AT_ONCE_MAX):
-            some = keys[start : start + READ_AT_ONCE_MAX]
-            await copy.prefetch(some)
-            held_bytes += sum(copy.held_bytes(key) * len(by_key[key]) for key in some)
+            batch = keys[start : start + READ_AT_ONCE_MAX]
+            await snapshot.prefetch(batch)
+            held_bytes += sum(snapshot.held_bytes(key) * len(by_key[key]) for key in batch)
             if held_bytes > TOGETHER_BYTES_MAX:
                 raise CommandError("ERR these keys are too large to be changed at once")
-        found: list[tuple[list[int], list[Reply]]] = []
+
+        replies_by_key: list[tuple[list[int], list[Reply]]] = []
         pace = TaskPace()
-        for key, numbers in by_key.items():
-            replies = await copy.change(key, _changes_of(plans, numbers))
-            found.append((numbers, cast("list[Reply]", replies)))
+        for key, indexes in by_key.items():
+            replies = await snapshot.change(key, _changes_of(plans, indexes))
+            replies_by_key.append((indexes, cast("list[Reply]", replies)))
             await pace.step()
-        return _replies_to(plans, found)
+        return _replies_to(plans, replies_by_key)
 
     return await at_once(keyspace, work, attempts_max=TOGETHER_ATTEMPTS_MAX)
 
 
 async def _one_by_one(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply]:
-    """Execute `plans`, all of which are about the same key."""
+    """Execute `plans`, which all concern the same key: as one change, or else one by one."""
     if len(plans) > 1:
-        together = CombinedChange([plan.steps[0].change for plan in plans])
+        combined = CombinedChange([plan.steps[0].change for plan in plans])
         try:
-            found = cast("list[Reply]", await keyspace.change(plans[0].steps[0].key, together))
-            return [reply_of(plan, [reply]) for plan, reply in zip(plans, found, strict=True)]
+            step_replies = cast(
+                "list[Reply]", await keyspace.change(plans[0].steps[0].key, combined)
+            )
+            return [
+                reply_of(plan, [reply]) for plan, reply in zip(plans, step_replies, strict=True)
+            ]
         except CommandError:
-            pass  # All together are too much, but some of them may not be.
+            pass  # The combined change was refused, but single plans may still succeed.
         except ValuesError as error:
             return [failure(error)] * len(plans)
     replies: list[Reply] = []

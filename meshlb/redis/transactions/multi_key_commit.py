@@ -1,12 +1,14 @@
-"""Changes several values atomically: a reader sees all changes, or none.
+"""Changes several values atomically, by two-phase commit: a reader sees all changes, or none.
 
-Members agree on each value separately. So a commit first writes a *claim* into each value that it
-changes: the old value, the new value, and the name of the commit. Then it has the members agree on
-one more value, its decision. After that, the new values are in force. A node that finds a claim
-asks for the decision. If there is none for some time, because the node of the commit has failed, it
-decides that nothing was changed.
+The members of the cluster agree on each value separately. So a commit first replaces each value
+that it changes with a write intent, which holds the old value, the new value, and the id of the
+commit. Then it has the members agree on one more value, the commit's decision. After that, the new
+values are in force, and the intents are replaced with them in the background.
 
-Commands read values through `Commits`, which resolves claims, so they never see one.
+A node that finds an intent asks for the decision. If there is none for some time, because the
+committing node has failed, it aborts the commit.
+
+Commands read values through `Commits`, which resolves write intents, so they never see one.
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -42,16 +44,20 @@ from meshlb.redis.keys.value_layer import ValueLayer
 from meshlb.wire.values import is_past
 
 CLAIM_VERSION: Final = 16
-"""Stored where a document has its version: releases up to 0.1.0 report that they cannot read it."""
+"""The format version that marks a stored value as a write intent.
+
+It stands where an ordinary value has its format version, so releases up to 0.1.0 report that they
+cannot read it.
+"""
 
 _CLAIM_PREFIX: Final = bytes([0x93, CLAIM_VERSION])
-"""The first bytes of every claim: a list of three items, and this version."""
+"""The first bytes of every write intent: a MessagePack array of three items, and this version."""
 
 DECISION_PREFIX: Final = b"\xff"
-"""The first byte of the keys of decisions; no database has this number."""
+"""The first byte of a decision's key. In a client's key, that byte is the database's number."""
 
 CLAIM_S_MAX: Final = 3.0
-"""How long a node waits for the decision on a claim before it aborts the commit."""
+"""How long a node waits for the decision on a write intent before it aborts the commit."""
 
 ABORTED_TTL_S: Final = 3600
 """How long the decision on a commit that was aborted is kept.
@@ -60,7 +66,7 @@ The committing node may only be stalled, and must find the decision when it resu
 """
 
 BATCH_MAX: Final = 512
-"""Values of one commit that are changed at the same time.
+"""The most values of one commit that are changed at the same time.
 
 Other requests wait for some hundredths of a second meanwhile.
 """
@@ -68,21 +74,28 @@ Other requests wait for some hundredths of a second meanwhile.
 IN_FLIGHT_MAX: Final = 8_192
 """The most values that a node's commits change at once; each commit may always change one.
 
-A later commit changes fewer at a time. The limit is below that of consensus, so that no other
-request is refused.
+The more are in flight, the smaller are the batches of further commits. The limit is below that of
+consensus, so that no other request is refused.
 """
 
 DECISIONS_MAX: Final = 4_096
-"""Decisions that a node caches; it asks for others."""
+"""The most decisions that a node caches; it asks the cluster for others."""
 
 PAUSE_S_MAX: Final = 0.008
-"""The longest pause before a claim is checked again."""
+"""The longest pause before a node asks again for a decision that has not been made yet."""
 
 _DONE, _ABORTED = b"done", b"called off"
+"""The two decisions, as they are stored."""
 
 
 class _Claim(NamedTuple):
-    """The content of a value while a commit changes it."""
+    """A write intent: what is stored under a key while a commit changes it.
+
+    Attributes:
+        commit: the id of the commit.
+        before: the value if the commit is aborted; None if the key has no value then.
+        after: the value if the commit succeeds, likewise.
+    """
 
     commit: bytes
     before: Value | None
@@ -90,63 +103,65 @@ class _Claim(NamedTuple):
 
 
 class _UndecidedError(MeshlbError):
-    """Nothing was done, because a commit is under way."""
+    """Nothing was done, because the key holds a write intent of `commit`, which is undecided."""
 
-    def __init__(self, commit: bytes) -> None:
+    def __init__(self, commit_id: bytes) -> None:
         super().__init__("a commit is under way")
-        self.commit = commit
+        self.commit = commit_id
 
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """A change that waits for the decision on a claim."""
+    """A change of one key, with all that is needed to submit it again after a commit's decision."""
 
     change: Change[Any]
     take: Callable[[Any], None]
     """The callback for the answer or the exception."""
     since: Ballot | None
-    """The version that the value must still have; None: any."""
+    """The version that the value must still have; None for any version."""
     asker: Callable[[], bool] | None
-    """The check whether the client still waits; see `ASKER`."""
+    """The function that returns whether the client still waits for the change; see `ASKER`."""
 
 
 _CONFLICTS: Final = (ChangedError, _UndecidedError)
-"""Errors that mean a write conflict, as does the answer False."""
+"""The errors that mean a write conflict. A change can also report one by answering False."""
 
 _Callback: TypeAlias = Callable[[Any], None]
 _ReadSet: TypeAlias = Mapping[bytes, VersionedAnswer[Value | None]]
-"""The values that a transaction has read. Claimed keys have no version."""
+"""The values that a transaction has read, by key. A key that it has locked has the version None."""
 
 
 class Commits(ValueLayer[SharedValues]):
-    """The shared values with all claims resolved. One per node."""
+    """A view of the cluster's shared values with all write intents resolved. Each node has one."""
 
     def __init__(self, values: SharedValues) -> None:
         super().__init__(values)
         self._decisions = RecentCache[bytes, bool](DECISIONS_MAX, unused_s=UNUSED_S)
+        """Whether each recent commit has succeeded (True) or was aborted (False), by its id."""
         self._first_seen_at: dict[bytes, float] = {}
-        """When this node first found a claim of each commit that has no decision."""
+        """For each undecided commit, when this node first found one of its write intents."""
         self._waiting: dict[bytes, deque[_Job]] = {}
-        """The waiting changes by key, in their order."""
+        """For each key, the changes that wait for a commit's decision, in their order."""
         self._releasing: set[trio.Event] = set()
-        """End events of this node's commits whose claims have not been removed yet."""
+        """An event for each commit that is removing its write intents, which it sets when done."""
         self._in_flight = 0
-        """Number of values that commits are changing now."""
+        """The number of values that commits are changing now."""
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
-        """See `SharedValues`."""
-        for end in [*self._releasing]:  # A deleted key has a claim until then.
-            await end.wait()
+        """Catch up on the keys above `after`; see `SharedValues`."""
+        # A key that a commit has deleted would still be listed while it holds a write intent.
+        for released in [*self._releasing]:
+            await released.wait()
         return await self._values.sync_keys(after, limit)
 
     def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
-        """See `SharedValues`."""
+        """Return at most `limit` keys above `after`, in order; see `SharedValues`."""
         return self._values.keys(after, limit, upto)
 
     # One value ---------------------------------------------------------------------------
 
     def known(self, key: bytes) -> Value | None:
-        """See `SharedValues`."""
+        """Return the value of `key` if it is certain locally, and no intent; see `SharedValues`."""
         value = self._values.known(key)
         return None if value is None or value.data.startswith(_CLAIM_PREFIX) else value
 
@@ -154,21 +169,26 @@ class Commits(ValueLayer[SharedValues]):
         self,
         key: bytes,
         change: Change[T],
-        take: Callable[[T | Exception], None],
+        on_done: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
         resolve: Resolve | None = None,
     ) -> None:
-        """See `SharedValues`; this layer is the one that resolves values."""
+        """Change one value, and pass the answer to a callback; see `SharedValues`.
+
+        `resolve` must be None, since this layer resolves the stored values itself.
+        """
         assert resolve is None
-        job = _Job(change, take, since, ASKER.get())
-        if key in self._waiting:
+        job = _Job(change, on_done, since, ASKER.get())
+        if key in self._waiting:  # Do not overtake earlier changes that wait for a decision.
             self._waiting[key].append(job)
         else:
             self._submit(key, job)
 
     def _submit(self, key: bytes, job: _Job) -> None:
-        def take(answer: Any) -> None:
+        """Submit `job` to consensus; if it meets an undecided intent, queue it for a retry."""
+
+        def on_done(answer: Any) -> None:
             if not isinstance(answer, _UndecidedError):
                 job.take(answer)
             elif key in self._waiting:
@@ -179,28 +199,30 @@ class Commits(ValueLayer[SharedValues]):
                     keep_running, "Redis server", self._retry_waiting, key, answer.commit
                 )
 
-        self._values.change_soon(key, job.change, take, since=job.since, resolve=self._resolve)
+        self._values.change_soon(key, job.change, on_done, since=job.since, resolve=self._resolve)
 
     def _resolve(self, stored: Value) -> Value | None:
-        """Return the value that `stored` stands for if it is a claim, or else `stored` itself.
+        """Return the value that `stored` stands for if it is an intent, or else `stored` itself.
+
+        None means that the key has no value.
 
         Raises:
-            _UndecidedError: this node does not know the decision on the claim.
+            _UndecidedError: this node does not know the decision of the intent's commit.
         """
         if not stored.data.startswith(_CLAIM_PREFIX):
             return stored
-        claim = _unpacked(stored)
-        decision = self._decisions.get(claim.commit)
-        if decision is None:
-            raise _UndecidedError(claim.commit)
-        value = claim.after if decision else claim.before
+        intent = _unpacked(stored)
+        is_committed = self._decisions.get(intent.commit)
+        if is_committed is None:
+            raise _UndecidedError(intent.commit)
+        value = intent.after if is_committed else intent.before
         return None if value is None or is_past(value.expires_at_ms, self.clock_ms()) else value
 
-    async def _retry_waiting(self, key: bytes, commit: bytes) -> None:
-        """Resume the changes of `key` once the commit has a decision, or the claim is gone."""
+    async def _retry_waiting(self, key: bytes, commit_id: bytes) -> None:
+        """Ask for a commit's decision, and then submit the waiting changes of `key` again."""
         error: Exception | None = None
         try:
-            await self._ask_for_decision(commit)
+            await self._ask_for_decision(commit_id)
         except ValuesError as refusal:
             error = refusal
         except Exception as bug:
@@ -209,115 +231,132 @@ class Commits(ValueLayer[SharedValues]):
         for job in self._waiting.pop(key):
             with Contained("Redis server"):
                 if error is None:
-                    ASKER.set(job.asker)  # This task runs only for the waiting changes.
+                    # Nothing else runs in this task, so the variable needs no reset.
+                    ASKER.set(job.asker)
                     self._submit(key, job)
                 else:
                     job.take(error)
 
-    async def _ask_for_decision(self, commit: bytes) -> None:
-        """Ask for the decision once. A change that finds the claim again afterwards asks again."""
+    async def _ask_for_decision(self, commit_id: bytes) -> None:
+        """Ask the cluster once for a commit's decision, and cache it; abort an overdue commit.
+
+        If there is no decision yet, pause briefly. A change that then finds the write intent again
+        asks again.
+        """
         now = trio.current_time()
-        is_late = now > self._first_seen_at.setdefault(commit, now) + CLAIM_S_MAX
-        decide = self._proposing(_ABORTED) if is_late else _read
-        decision = await self._values.change(DECISION_PREFIX + commit, decide)
+        is_overdue = now > self._first_seen_at.setdefault(commit_id, now) + CLAIM_S_MAX
+        decide = self._proposing(_ABORTED) if is_overdue else _read
+        decision = await self._values.change(DECISION_PREFIX + commit_id, decide)
         if decision is None:
             await trio.sleep(random.uniform(PAUSE_S_MAX / 8, PAUSE_S_MAX))
         else:
-            self._cache_decision(commit, is_done=decision.data == _DONE)
+            self._cache_decision(commit_id, is_done=decision.data == _DONE)
         empty_if_over(self._first_seen_at, DECISIONS_MAX)
 
-    def _cache_decision(self, commit: bytes, *, is_done: bool) -> None:
-        self._first_seen_at.pop(commit, None)
-        self._decisions.put(commit, is_done)
+    def _cache_decision(self, commit_id: bytes, *, is_done: bool) -> None:
+        self._first_seen_at.pop(commit_id, None)
+        self._decisions.put(commit_id, is_done)
 
     def _proposing(self, proposal: bytes) -> Change[Value]:
         """Return a change that gives a commit this decision, unless it has one."""
         expires_at_ms = 0 if proposal == _DONE else self.clock_ms() + ABORTED_TTL_S * 1_000
 
-        def decide(present: Value | None) -> tuple[Value | None, Value]:
-            decision = Value(proposal, expires_at_ms) if present is None else present
+        def decide(current: Value | None) -> tuple[Value | None, Value]:
+            decision = Value(proposal, expires_at_ms) if current is None else current
             return decision, decision
 
         return decide
 
     async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
-        """See `SharedValues`."""
-        return await answer_of(lambda take: self.change_soon(key, change, take, since=since))
+        """Change one value, and return the answer; see `SharedValues`."""
+        return await answer_of(lambda on_done: self.change_soon(key, change, on_done, since=since))
 
     async def fetch(self, key: bytes) -> VersionedAnswer[Value | None]:
-        """See `SharedValues`; the version is always known."""
+        """Return the value of `key` and its version, which is never None; see `SharedValues`."""
         while True:
-            seen = await self._values.fetch(key)
-            if seen.answer is not None and seen.answer.data.startswith(_CLAIM_PREFIX):
-                await self.change(key, _read)  # This change replaces the claim with the value.
-            elif seen.version is not None:
-                return seen
+            fetched = await self._values.fetch(key)
+            if fetched.answer is not None and fetched.answer.data.startswith(_CLAIM_PREFIX):
+                await self.change(key, _read)  # This replaces the intent with the resolved value.
+            elif fetched.version is not None:  # None: it has just changed, so read it again.
+                return fetched
 
     # Several values ----------------------------------------------------------------------
 
     async def claim(
-        self, commit: bytes, keys: Iterable[bytes]
+        self, commit_id: bytes, keys: Iterable[bytes]
     ) -> dict[bytes, VersionedAnswer[Value | None]]:
-        """Lock and read `keys` for the commit named `commit`, after any changes in progress.
+        """Lock and read `keys` for a commit, after any changes that are in progress.
 
-        This keeps a transaction from starving when quicker writers keep changing its keys.
+        The lock is a write intent that changes nothing. It keeps a transaction from starving when
+        quicker writers keep changing its keys.
+
+        Returns:
+            The value of each key, with the version None, which marks the key as locked.
 
         Raises:
             ValuesError: locking has failed; some of the keys may stay locked for a moment.
         """
 
-        def claim(present: Value | None) -> tuple[Value | None, Value | None]:
-            return _packed(_Claim(commit, present, present)), present
+        def lock(current: Value | None) -> tuple[Value | None, Value | None]:
+            return _packed(_Claim(commit_id, current, current)), current
 
-        # All commits use the same order, so no two of them wait for each other.
-        return {key: VersionedAnswer(await self.change(key, claim), None) for key in sorted(keys)}
+        # All commits lock their keys in the same order, so they cannot deadlock.
+        return {key: VersionedAnswer(await self.change(key, lock), None) for key in sorted(keys)}
 
     async def commit(
-        self, commit: bytes, seen: _ReadSet, after: Mapping[bytes, Value | None]
+        self, commit_id: bytes, read_set: _ReadSet, new_values: Mapping[bytes, Value | None]
     ) -> bool:
-        """Write the values in `after` atomically, unless a key in `seen` has changed.
+        """Write the values in `new_values` atomically, unless a key in `read_set` has changed.
 
         Args:
-            commit: its name, 16 random bytes.
-            seen: all keys that matter, as `fetch` or `claim` has returned them.
-            after: the new values for some of these keys.
+            commit_id: the id of the commit, 16 random bytes.
+            read_set: all keys that the transaction has read, as `fetch` or `claim` returned them.
+            new_values: the new values for some of these keys; None deletes a key.
 
         Returns:
-            Whether that was done; otherwise nothing was changed.
+            Whether the commit has succeeded; otherwise nothing was changed.
 
         Raises:
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
         """
-        changed = {key: value for key, value in after.items() if value is not seen[key].answer}
-        only_read = [key for key in seen if key not in changed]
-        claimed = [key for key, (_, version) in seen.items() if version is None]
-        # A read-only or single-key transaction needs no decision, unless it has claimed keys.
-        if not changed and not claimed:
-            return len(only_read) == 1 or await self._are_unchanged(commit, only_read, seen)
-        if len(seen) == 1 and not claimed:
-            return await self._compare_and_set(commit, seen, changed)
-        to_clear = [*{*changed, *claimed}]
+        changed = {
+            key: value for key, value in new_values.items() if value is not read_set[key].answer
+        }
+        only_read = [key for key in read_set if key not in changed]
+        locked = [key for key, (_, version) in read_set.items() if version is None]
+
+        # A read-only or single-key transaction needs no decision, unless it has locked keys.
+        if not changed and not locked:
+            # A single read is atomic anyway; several reads have to be validated.
+            return len(only_read) == 1 or await self._are_unchanged(commit_id, only_read, read_set)
+        if len(read_set) == 1 and not locked:
+            return await self._compare_and_set(commit_id, read_set, changed)
+
+        # First phase: write the intents, and then validate the keys that were only read.
+        keys_with_intents = [*{*changed, *locked}]
         try:
-            claims = {
-                key: _packed(_Claim(commit, seen[key].answer, value))
+            intents = {
+                key: _packed(_Claim(commit_id, read_set[key].answer, value))
                 for key, value in changed.items()
             }
-            is_prepared = await self._compare_and_set(commit, seen, claims)
-            is_prepared = is_prepared and await self._are_unchanged(commit, only_read, seen)
+            is_prepared = await self._compare_and_set(commit_id, read_set, intents)
+            is_prepared = is_prepared and await self._are_unchanged(commit_id, only_read, read_set)
         except ValuesError:
-            self.release_claims_soon(commit, to_clear, is_done=False)
+            self.release_claims_soon(commit_id, keys_with_intents, is_done=False)
             raise
-        is_done = is_prepared and await self._conclude(commit)
-        self.release_claims_soon(commit, to_clear, is_done=is_done)
-        return is_done
+
+        # Second phase: record the decision.
+        is_committed = is_prepared and await self._conclude(commit_id)
+        self.release_claims_soon(commit_id, keys_with_intents, is_done=is_committed)
+        return is_committed
 
     async def change_at_once(
-        self, commit: bytes, changes: Mapping[bytes, Change[Any]]
+        self, commit_id: bytes, changes: Mapping[bytes, Change[Any]]
     ) -> list[Any] | None:
-        """Apply `changes` to these keys atomically; `commit` is a new name.
+        """Apply `changes` to their keys atomically; `commit_id` is a new id for the commit.
 
-        No change depends on another one, so each is computed when its key is claimed. This saves
-        the round trips in which the keys are read before `commit`.
+        No change depends on another one, so each is computed while its write intent is stored. This
+        saves the round trips in which a transaction reads its keys before it commits.
 
         Returns:
             The answers in the order of `changes`; None if others are changing one of the keys. Then
@@ -328,72 +367,84 @@ class Commits(ValueLayer[SharedValues]):
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
         """
 
-        def claiming(change: Change[T]) -> Change[T]:
-            def claim(present: Value | None) -> tuple[Value | None, T]:
-                after, answer = change(present)
-                return _packed(_Claim(commit, present, after)), answer
+        def as_intent(change: Change[T]) -> Change[T]:
+            def write_intent(current: Value | None) -> tuple[Value | None, T]:
+                after, answer = change(current)
+                return _packed(_Claim(commit_id, current, after)), answer
 
-            return claim
+            return write_intent
 
         try:
             answers = await self._run_all(
                 [
-                    partial(self._values.change_soon, key, claiming(each), resolve=self._resolve)
-                    for key, each in changes.items()
+                    partial(
+                        self._values.change_soon, key, as_intent(key_change), resolve=self._resolve
+                    )
+                    for key, key_change in changes.items()
                 ]
             )
         except MeshlbError:
-            self.release_claims_soon(commit, [*changes], is_done=False)
+            self.release_claims_soon(commit_id, [*changes], is_done=False)
             raise
-        is_done = answers is not None and await self._conclude(commit)
-        self.release_claims_soon(commit, [*changes], is_done=is_done)
-        return answers if is_done else None
+        is_committed = answers is not None and await self._conclude(commit_id)
+        self.release_claims_soon(commit_id, [*changes], is_done=is_committed)
+        return answers if is_committed else None
 
-    async def _conclude(self, commit: bytes) -> bool:
-        """Complete a commit whose claims are all written; return False if it was aborted."""
-        # Complete it even if the client has left: others wait for the decision, and write after it.
+    async def _conclude(self, commit_id: bytes) -> bool:
+        """Record that a commit has succeeded; return False if another node has aborted it first."""
+        # Do so even if the client has left: others wait for the decision, and write after it.
         token = ASKER.set(None)
         try:
-            decision = await self._values.change(DECISION_PREFIX + commit, self._proposing(_DONE))
+            decision = await self._values.change(
+                DECISION_PREFIX + commit_id, self._proposing(_DONE)
+            )
         finally:
             ASKER.reset(token)
         return decision.data == _DONE
 
     async def _compare_and_set(
-        self, commit: bytes, seen: _ReadSet, values: Mapping[bytes, Value | None]
+        self, commit_id: bytes, read_set: _ReadSet, values: Mapping[bytes, Value | None]
     ) -> bool:
-        """Write `values`, if their keys are still as they were seen; return whether they were."""
+        """Write `values` if their keys are still as in `read_set`; return whether all were."""
 
-        def put(key: bytes, value: Value | None, take: _Callback) -> None:
-            before, version = seen[key]
-            is_claimed = version is None
-            expected = _packed(_Claim(commit, before, before)) if is_claimed else before
+        def put(key: bytes, value: Value | None, on_done: _Callback) -> None:
+            before, version = read_set[key]
+            is_locked = version is None
+            # A key that this commit has locked holds its write intent, in place of the value.
+            expected = _packed(_Claim(commit_id, before, before)) if is_locked else before
 
             # A key that was only read is compared, and left as it is.
-            def swap(present: Value | None) -> tuple[Value | None, bool]:
-                if present != expected:
-                    return present, False
-                return (present if value is before else value), True
+            def swap(current: Value | None) -> tuple[Value | None, bool]:
+                if current != expected:
+                    return current, False
+                return (current if value is before else value), True
 
-            self._values.change_soon(key, swap, take, since=version)
+            self._values.change_soon(key, swap, on_done, since=version)
 
         calls = [partial(put, key, value) for key, value in values.items()]
         return await self._run_all(calls) is not None
 
-    async def _are_unchanged(self, commit: bytes, keys: Sequence[bytes], seen: _ReadSet) -> bool:
-        return await self._compare_and_set(commit, seen, {key: seen[key].answer for key in keys})
+    async def _are_unchanged(
+        self, commit_id: bytes, keys: Sequence[bytes], read_set: _ReadSet
+    ) -> bool:
+        return await self._compare_and_set(
+            commit_id, read_set, {key: read_set[key].answer for key in keys}
+        )
 
     async def _run_all(self, calls: Sequence[Callable[[_Callback], None]]) -> list[Any] | None:
-        """Submit `calls` in batches and return the answers; at a conflict, stop and return None.
+        """Start `calls` in batches, and return the answers that they pass to their callbacks.
+
+        At a write conflict, start no further batch, and return None.
 
         Raises:
-            MeshlbError: one of them has failed.
+            MeshlbError: one of the calls has failed for another reason.
         """
-        found: list[Any] = []
+        all_answers: list[Any] = []
         start = 0
         while start < len(calls):
-            room = max(1, (IN_FLIGHT_MAX - self._in_flight) // 2)
-            batch = calls[start : start + min(BATCH_MAX, room)]
+            # Take at most half of the free capacity, which leaves some for other commits.
+            allowance = max(1, (IN_FLIGHT_MAX - self._in_flight) // 2)
+            batch = calls[start : start + min(BATCH_MAX, allowance)]
             start += len(batch)
             self._in_flight += len(batch)
             try:
@@ -405,52 +456,60 @@ class Commits(ValueLayer[SharedValues]):
                     raise answer
             if any(answer is False or isinstance(answer, _CONFLICTS) for answer in answers):
                 return None
-            found += answers
-        return found
+            all_answers += answers
+        return all_answers
 
-    def release_claims_soon(self, commit: bytes, keys: Sequence[bytes], *, is_done: bool) -> None:
-        """Replace the claims of a commit with values, in a task of its own."""
-        self._cache_decision(commit, is_done=is_done)
-        end = trio.Event()
-        self._releasing.add(end)
+    def release_claims_soon(
+        self, commit_id: bytes, keys: Sequence[bytes], *, is_done: bool
+    ) -> None:
+        """Replace the write intents of a commit with plain values, in a task of its own.
+
+        These are the new values if `is_done`, and otherwise the old ones.
+        """
+        self._cache_decision(commit_id, is_done=is_done)
+        released = trio.Event()
+        self._releasing.add(released)
         trio.lowlevel.spawn_system_task(
-            keep_running, "Redis server", self._release_claims, commit, keys, is_done, end
+            keep_running, "Redis server", self._release_claims, commit_id, keys, is_done, released
         )
 
     async def _release_claims(
-        self, commit: bytes, keys: Sequence[bytes], is_done: bool, end: trio.Event
+        self, commit_id: bytes, keys: Sequence[bytes], is_committed: bool, released: trio.Event
     ) -> None:
-        """Replace claims with values, and then delete the decision, which nobody needs any more."""
+        """Replace write intents with values, and then delete the decision if it was a success."""
 
-        def release(present: Value | None) -> tuple[Value | None, bool]:
-            if present is not None and present.data.startswith(_CLAIM_PREFIX):
-                claim = _unpacked(present)
-                if claim.commit == commit:
-                    return claim.after if is_done else claim.before, True
-            return present, True
+        def release(current: Value | None) -> tuple[Value | None, bool]:
+            if current is not None and current.data.startswith(_CLAIM_PREFIX):
+                intent = _unpacked(current)
+                if intent.commit == commit_id:
+                    return intent.after if is_committed else intent.before, True
+            return current, True
 
         try:
             await self._run_all([partial(self._values.change_soon, key, release) for key in keys])
-            if is_done:
-                await self._values.change(DECISION_PREFIX + commit, lambda present: (None, None))
+            # The decision to abort is not deleted here; it expires after `ABORTED_TTL_S`.
+            if is_committed:
+                await self._values.change(DECISION_PREFIX + commit_id, lambda current: (None, None))
         except ValuesError:
-            pass  # The decision stays, for nodes that find one of the claims.
+            pass  # The decision stays, for nodes that find one of the remaining intents.
         except Exception:
             report_bug(
                 "Redis server",
                 "internal error while cleaning up after a Redis write to several keys",
             )
         finally:
-            self._releasing.remove(end)
-            end.set()
+            self._releasing.remove(released)
+            released.set()
 
 
-def _read(present: Value | None) -> tuple[Value | None, Value | None]:
-    return present, present
+def _read(current: Value | None) -> tuple[Value | None, Value | None]:
+    """Answer with the value and leave it unchanged; this is the `Change` of a plain read."""
+    return current, current
 
 
-def _packed(claim: _Claim) -> Value:
-    data: bytes = msgpack.packb([CLAIM_VERSION, "claim", claim])
+def _packed(intent: _Claim) -> Value:
+    """Return the stored form of a write intent, in which it is tagged as a "claim"."""
+    data: bytes = msgpack.packb([CLAIM_VERSION, "claim", intent])
     if len(data) > VALUE_BYTES_MAX:
         raise ValuesError(
             "ERR",

@@ -1,7 +1,8 @@
-"""Queues the transactions of one node that use the same keys.
+"""Makes the transactions of one node that use the same keys run one after another.
 
-Without the queue they would make each other start again and again, since job queues use the same
-few keys all the time.
+Transactions are optimistic: one that finds its keys changed at the commit starts again. Without
+this queue they would keep restarting each other, since job queues use the same few keys all the
+time.
 """
 
 from collections.abc import AsyncIterator, Collection
@@ -11,7 +12,7 @@ from typing import TypeAlias
 import trio
 
 DatabaseKey: TypeAlias = tuple[int, bytes]
-"""A database and a key."""
+"""The number of a database, and a key in it."""
 
 
 class TransactionQueue:
@@ -21,22 +22,22 @@ class TransactionQueue:
         self._last: dict[DatabaseKey, trio.Event] = {}
         """For each key, the event that its latest transaction sets when it ends."""
 
-    def is_wanted(self, places: Collection[DatabaseKey]) -> bool:
-        """Return whether a transaction that uses one of `places` is waiting or running."""
-        return not self._last.keys().isdisjoint(places)
+    def is_wanted(self, keys: Collection[DatabaseKey]) -> bool:
+        """Return whether a transaction in the queue, waiting or running, uses one of `keys`."""
+        return not self._last.keys().isdisjoint(keys)
 
     @asynccontextmanager
-    async def turn(self, places: Collection[DatabaseKey]) -> AsyncIterator[None]:
-        """Wait for earlier transactions that use one of `places`; later ones wait for this one."""
-        before = {self._last[place] for place in places if place in self._last}
-        end = trio.Event()
-        self._last.update(dict.fromkeys(places, end))
+    async def turn(self, keys: Collection[DatabaseKey]) -> AsyncIterator[None]:
+        """Wait for earlier transactions on any of `keys`; later ones wait for the block to end."""
+        predecessors = {self._last[key] for key in keys if key in self._last}
+        finished = trio.Event()
+        self._last.update(dict.fromkeys(keys, finished))
         try:
-            for each in before:
-                await each.wait()
+            for predecessor in predecessors:
+                await predecessor.wait()
             yield
         finally:
-            end.set()
-            for place in places:
-                if self._last.get(place) is end:
-                    del self._last[place]
+            finished.set()
+            for key in keys:
+                if self._last.get(key) is finished:
+                    del self._last[key]

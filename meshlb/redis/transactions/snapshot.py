@@ -1,7 +1,7 @@
-"""The shared values as one transaction sees and changes them, before anybody else sees its changes.
+"""The cluster's shared values as one transaction sees them, including its uncommitted changes.
 
-It records what the transaction reads, and buffers its writes until `commit`. Commands see it as
-`SharedValues`, so they work the same way inside and outside a transaction.
+A snapshot records what the transaction reads, and buffers its writes until `commit`. It has the
+interface `SharedValues`, so commands work the same way inside and outside a transaction.
 """
 
 import os
@@ -18,36 +18,44 @@ from meshlb.redis.transactions.multi_key_commit import Commits
 from meshlb.redis.turns import for_each
 
 AT_A_TIME: Final = 128
-"""Values of one transaction that are read at the same time."""
+"""The most values of one transaction that are read concurrently."""
 
 
 class Version(NamedTuple):
-    """The version of a key at some time, even if the key did not exist."""
+    """The version of a key at some time, which WATCH compares with a later one.
+
+    Attributes:
+        version: the Paxos ballot of the key's last change. A deleted key has one too.
+        exists: whether the key had a value.
+    """
 
     version: Ballot | None
     exists: bool
 
     @classmethod
-    def of(cls, seen: VersionedAnswer[Value | None]) -> Self:
+    def of(cls, fetched: VersionedAnswer[Value | None]) -> Self:
         """Return the version of a value that was read."""
-        return cls(seen.version, seen.answer is not None)
+        return cls(fetched.version, fetched.answer is not None)
 
     def is_same(self, before: "Version") -> bool:
-        """Return whether the key is unchanged since `before`, as far as members remember."""
+        """Return whether the key is unchanged since `before`, as far as the cluster remembers."""
+        # Once its tombstone is removed, a deleted key has the zero ballot, which matches any
+        # earlier absence of the key.
         is_forgotten = self.version == ZERO and not before.exists
         return is_forgotten or self == before
 
 
 class _TriedError(Exception):
-    """Rolls back changes that were only tried."""
+    """Raised by `trying` to roll back the changes of its block."""
 
 
 class TransactionSnapshot(ValueLayer[Commits]):
     """The values of one attempt of a transaction.
 
     Attributes:
-        seen: the values that were read, by key.
-        after: the new values of the keys that were changed.
+        seen: the values that were read, with their versions, by key. The version of a key that
+            the transaction has locked is None.
+        after: the new values of the keys that were changed; None for a deleted key.
         publications: the messages that subscribers get once the changes are committed.
     """
 
@@ -55,7 +63,10 @@ class TransactionSnapshot(ValueLayer[Commits]):
         super().__init__(values)
         self._name = os.urandom(16)
         self._later: list[tuple[bytes, Change[Any]]] = []
-        """Changes without a waiting caller, to keys that the transaction had not read yet."""
+        """The changes that `commit` still has to apply.
+
+        They came through `change_soon`, for keys that the transaction had not read yet.
+        """
         self._deleted: list[bytes] = []
         """The keys named in a DEL, for `delete_hidden` after the commit."""
         self.seen: dict[bytes, VersionedAnswer[Value | None]] = {}
@@ -63,24 +74,26 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self.publications: list[Publication] = []
 
     async def commit(self) -> bool:
-        """Commit all changes at once, if no value that was read has changed; return whether so."""
-        later = self._later
+        """Commit all changes atomically; return False if a value that was read has changed."""
+        deferred = self._later
         self._later = []
-        await self.read([key for key, _ in later])
-        for key, change in later:
+        await self.read([key for key, _ in deferred])
+        for key, change in deferred:
             self._change(key, change)
-        is_done = await self._values.commit(self._name, self.seen, self.after)
-        for key in self._deleted if is_done else ():
-            self._values.delete_hidden(key)
-        return is_done
+
+        is_committed = await self._values.commit(self._name, self.seen, self.after)
+        if is_committed:
+            for key in self._deleted:
+                self._values.delete_hidden(key)
+        return is_committed
 
     def delete_hidden(self, key: bytes) -> None:
-        """See `SharedValues`; this takes effect with the commit."""
+        """Have the commit delete `key` even if it only seems expired; see `SharedValues`."""
         self._deleted.append(key)
 
     @contextmanager
     def trying(self) -> Iterator[None]:
-        """Roll back all changes that are made within the block."""
+        """Run a block as a dry run: roll back all its changes, but keep what it has read."""
         with suppress(_TriedError), self.undoing():
             yield
             raise _TriedError
@@ -88,42 +101,45 @@ class TransactionSnapshot(ValueLayer[Commits]):
     @contextmanager
     def undoing(self) -> Iterator[None]:
         """Roll back all changes and publications that are made within the block if it fails."""
-        after, later, count = self.after.copy(), [*self._later], len(self.publications)
-        deleted = len(self._deleted)
+        saved_writes = self.after.copy()
+        saved_deferred = [*self._later]
+        publication_count = len(self.publications)
+        deleted_count = len(self._deleted)
         try:
             yield
         except BaseException:
-            self.after = after
-            self._later = later
-            del self.publications[count:], self._deleted[deleted:]
+            self.after = saved_writes
+            self._later = saved_deferred
+            del self.publications[publication_count:]
+            del self._deleted[deleted_count:]
             raise
 
     async def claim(self, keys: Iterable[bytes]) -> None:
-        """Read values, and keep others from changing them before this transaction ends."""
-        new = {key for key in keys if key not in self.seen}
-        self.seen.update(await self._values.claim(self._name, new))
+        """Read `keys` and lock them, so that nobody changes them before this transaction ends."""
+        unread_keys = {key for key in keys if key not in self.seen}
+        self.seen.update(await self._values.claim(self._name, unread_keys))
 
     def abort(self) -> None:
-        """End the transaction without changing anything."""
-        claimed = [key for key, (_, version) in self.seen.items() if version is None]
-        if claimed:
-            self._values.release_claims_soon(self._name, claimed, is_done=False)
+        """End the transaction without changing anything, and unlock the keys that it has locked."""
+        locked = [key for key, (_, version) in self.seen.items() if version is None]
+        if locked:
+            self._values.release_claims_soon(self._name, locked, is_done=False)
 
     async def read(self, keys: Iterable[bytes]) -> None:
-        """Read values, several at a time."""
+        """Read those of `keys` that the transaction has not read yet, several at a time."""
 
         async def read_one(key: bytes) -> None:
             self.seen[key] = await self._values.fetch(key)
 
-        unseen = [key for key in dict.fromkeys(keys) if key not in self.seen]
-        await for_each(unseen, read_one, at_a_time=AT_A_TIME)
+        unread_keys = [key for key in dict.fromkeys(keys) if key not in self.seen]
+        await for_each(unread_keys, read_one, at_a_time=AT_A_TIME)
 
     def version_of(self, key: bytes) -> Version:
         """Return the version that a key had when the transaction read it."""
         return Version.of(self.seen[key])
 
     def known(self, key: bytes) -> Value | None:
-        """Return the present value, within the transaction, of a key that it has read."""
+        """Return the value that a key has now within the transaction, which must have read it."""
         return self.after[key] if key in self.after else self.seen[key].answer
 
     def probable(self, key: bytes) -> Value | None:
@@ -134,57 +150,66 @@ class TransactionSnapshot(ValueLayer[Commits]):
         self,
         key: bytes,
         change: Change[T],
-        take: Callable[[T | Exception], None],
+        on_done: Callable[[T | Exception], None],
         *,
         since: Ballot | None = None,
         resolve: Resolve | None = None,
     ) -> None:
-        """See `SharedValues`; if the key was not read yet, `take` is never called."""
+        """Change a value within the transaction, and call `on_done` at once; see `SharedValues`.
+
+        If the key has not been read yet, the change is deferred until `commit`, and the callback is
+        never called.
+        """
         assert resolve is None, "a snapshot holds resolved values"
         if key not in self.seen:
             self._later.append((key, change))
             return
         try:
-            take(self._change(key, change))
+            on_done(self._change(key, change))
         except MeshlbError as error:
-            take(error)
+            on_done(error)
 
     async def change(self, key: bytes, change: Change[T], *, since: Ballot | None = None) -> T:
-        """See `SharedValues`."""
+        """Change a value within the transaction, and return the answer; see `SharedValues`."""
         if key not in self.seen:
             await self.read([key])
         return self._change(key, change)
 
     def _change(self, key: bytes, change: Change[T]) -> T:
-        present = self.known(key)
-        after, answer = change(present)
-        if after is not present:
-            self.after[key] = after
+        """Apply `change` to a key that was read; buffer the new value, and return the answer."""
+        current = self.known(key)
+        new_value, answer = change(current)
+        if new_value is not current:
+            self.after[key] = new_value
         if isinstance(answer, Exception):
             raise answer
         return answer
 
     async def fetch(self, key: bytes) -> VersionedAnswer[Value | None]:
-        """See `SharedValues`."""
+        """Return the value of `key` within the transaction, and the version that was read."""
         await self.read([key])
         return VersionedAnswer(self.known(key), self.seen[key].version)
 
     async def sync_keys(self, after: bytes | None, limit: int) -> bytes | None:
-        """See `SharedValues`."""
+        """Catch up on the keys above `after`; see `SharedValues`."""
         return await self._values.sync_keys(after, limit)
 
     def keys(self, after: bytes | None, limit: int, upto: bytes | None = None) -> list[bytes]:
-        """See `SharedValues`."""
-        while found := self._values.keys(after, limit, upto):
-            changed = {key: value for key, value in self.after.items() if key <= found[-1]}
-            here = {key for key in found if changed.get(key, key) is not None}
-            here |= {
+        """Return the next keys above `after`, as the transaction sees them; see `SharedValues`."""
+        while page := self._values.keys(after, limit, upto):
+            # Within this page of stored keys, drop those that the transaction has deleted (their
+            # new value is None), and add those that it has written.
+            changed = {key: value for key, value in self.after.items() if key <= page[-1]}
+            visible = {key for key in page if changed.get(key, key) is not None}
+            visible |= {
                 key
                 for key, value in changed.items()
                 if value is not None and (after is None or key > after)
             }
-            if here:
-                return sorted(here)
-            after = found[-1]
-        new = [key for key, value in self.after.items() if value is not None]
-        return sorted(key for key in new if after is None or key > after)[:limit]
+            if visible:
+                return sorted(visible)
+            after = page[-1]  # The whole page was deleted, and an empty result would mean the end.
+
+        # No stored keys are left, so only keys that the transaction has written remain.
+        written = [key for key, value in self.after.items() if value is not None]
+        return sorted(key for key in written if after is None or key > after)[:limit]

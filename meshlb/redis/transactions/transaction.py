@@ -6,27 +6,27 @@ from typing import Any, Final, TypeAlias
 from meshlb.redis.transactions.snapshot import Version
 
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Total size of the arguments in one transaction."""
+"""The maximum total size of the commands that one transaction queues."""
 
 QUEUED_BYTES_EACH: Final = 256
-"""Overhead of a queued command, in addition to its arguments."""
+"""The overhead that is counted for each queued command, in addition to its arguments."""
 
 WATCHED_MAX: Final = 10_000
-"""Keys that a client may watch."""
+"""The most keys that a client may watch."""
 
 Watched: TypeAlias = dict[tuple[int, bytes], Version]
-"""The versions of keys, by database and key."""
+"""The versions that keys had when the client sent WATCH, by (database, key)."""
 
 
 class Transaction:
-    """The transaction of a client; each EXEC is followed by a new one.
+    """The transaction of a client; each EXEC replaces it with a new one.
 
     Attributes:
         is_open: the client has sent MULTI.
-        is_faulty: a command was refused, so EXEC will run none.
+        is_faulty: a command was refused while it was being queued, so EXEC will run none.
         calls: the commands that wait for EXEC.
         watched: the keys that must not change before EXEC.
-        size_bytes: the size of `calls`.
+        size_bytes: the size of `calls`, as it counts towards `QUEUED_BYTES_MAX`.
     """
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Transaction:
         return self.is_open or bool(self.watched)
 
     def queue(self, call: object, arguments: Sequence[bytes]) -> bool:
-        """Queue `call` for EXEC; return False if there is no room."""
+        """Queue `call` for EXEC; if the transaction gets too large, fail it and return False."""
         self.size_bytes += QUEUED_BYTES_EACH + sum(map(len, arguments))
         if self.size_bytes > QUEUED_BYTES_MAX:
             self.is_faulty = True

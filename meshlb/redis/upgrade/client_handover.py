@@ -1,8 +1,9 @@
-"""Passes clients from one process of a node to the next, each once it has all its replies.
+"""Hands Redis clients over from one process of a node to the next, in a hot upgrade.
 
-The new process repeats the request of a client that is in a blocking command, and completes one
-that has arrived in part. A client whose state cannot be passed on in full is disconnected, as Redis
-would do it in a restart.
+A client is handed over once it has all its replies. If it is in a blocking command such as BLPOP,
+the new process repeats that request. If a request has arrived only in part, the new process reads
+the rest. A client whose state cannot be handed over in full is disconnected, as in a restart of
+Redis.
 """
 
 from socket import socket
@@ -20,59 +21,77 @@ from meshlb.redis.transactions.snapshot import Version
 STATE_BYTES_MAX: Final = 6 << 10
 """The most that a client's name, subscriptions, transaction and pending request may take together.
 
-Those of all clients have to fit into one message. A client with more is disconnected.
+The states of all clients have to fit into one message to the next process. A client with a larger
+state is disconnected.
 """
 
 _WORD_EXTRA_BYTES: Final = 4
+"""The overhead that is counted for each subscribed name, and for each argument in a transaction."""
 _WATCHED_EXTRA_BYTES: Final = 40
+"""The overhead that is counted for each watched key, which is sent with its version."""
 
 PASSWORD: Final = "password"
-"""Key under which the state of a handed-over client has a digest of the password that it has given.
+"""The key in a handed-over client's state that holds the digest of the password that it gave.
 
 Releases up to 0.2.0.dev0 do not send it.
 """
 
 _COMMAND_WORDS: Final = {id(each): name.encode().split(b"|") for name, each in COMMANDS.items()}
+"""The words that name each command, such as `CLIENT ID`, by the `id()` of its `Command`."""
 
 
 class ParkedClient(NamedTuple):
-    """One client between two processes. Its holder owns the socket, from which nobody reads."""
+    """A client on its way between two processes.
+
+    Whoever holds this tuple owns the socket, from which nobody reads meanwhile.
+    """
 
     sock: socket
     state: dict[str, Any]
 
 
-def can_move(client: ClientState, way: ClientExit, begun: bytes = b"") -> bool:
-    """Return whether the next process can continue with all of a client's present state."""
+def can_move(client: ClientState, mode: ClientExit, pending_input: bytes = b"") -> bool:
+    """Return whether the next process can take over all of a client's present state.
+
+    Args:
+        mode: says which kinds of state that process can take over.
+        pending_input: the input that it would have to parse first.
+    """
     transaction = client.transaction
-    if not client.is_authenticated or way < ClientExit.ALONG:
+    if not client.is_authenticated or mode < ClientExit.ALONG:
         return False
-    if client.has_subscriptions and way < ClientExit.ALONG_SUBSCRIBED:
+    if client.has_subscriptions and mode < ClientExit.ALONG_SUBSCRIBED:
         return False
-    if transaction.has_begun and way < ClientExit.ALONG_COMPLETE:
+    if transaction.has_begun and mode < ClientExit.ALONG_COMPLETE:
         return False
+
     names = [name for names in _subscriptions(client).values() for name in names]
     size_bytes = (
         len(client.name)
-        + len(begun)
+        + len(pending_input)
         + sum(len(name) + _WORD_EXTRA_BYTES for name in names)
         + sum(len(key) + _WATCHED_EXTRA_BYTES for _, key in transaction.watched)
     )
+    # This first check avoids counting the arguments of a large transaction.
     if size_bytes + transaction.size_bytes > STATE_BYTES_MAX:
         return False
-    words = sum(len(call.arguments) for call in transaction.calls)
-    return size_bytes + transaction.size_bytes + words * _WORD_EXTRA_BYTES <= STATE_BYTES_MAX
+    argument_count = sum(len(call.arguments) for call in transaction.calls)
+    return (
+        size_bytes + transaction.size_bytes + argument_count * _WORD_EXTRA_BYTES <= STATE_BYTES_MAX
+    )
 
 
 def _subscriptions(client: ClientState) -> dict[str, list[bytes]]:
+    """Return the client's subscribed names by kind; cut short if they are too many to hand over."""
     if not client.has_subscriptions:
         return {}
-    most = STATE_BYTES_MAX // _WORD_EXTRA_BYTES + 1
-    return {kind.name: client.first_names(kind, most) for kind in SubscriptionKind}
+    # This many names already exceed the limit, so there is no need to list more.
+    limit = STATE_BYTES_MAX // _WORD_EXTRA_BYTES + 1
+    return {kind.name: client.first_names(kind, limit) for kind in SubscriptionKind}
 
 
 def state_of(client: ClientState, begun: bytes) -> dict[str, Any]:
-    """Return the state of a client for the next process, with its pending request."""
+    """Return a client's state for the next process; `begun` is the input to parse first."""
     transaction = client.transaction
     return {
         "number": client.number,
@@ -88,30 +107,37 @@ def state_of(client: ClientState, begun: bytes) -> dict[str, Any]:
         "multi": transaction.is_open,
         "faulty": transaction.is_faulty,
         "queued": [_COMMAND_WORDS[id(call.command)] + call.arguments for call in transaction.calls],
-        "watched": [(*place, *version) for place, version in transaction.watched.items()],
+        "watched": [
+            (*database_and_key, *version)
+            for database_and_key, version in transaction.watched.items()
+        ],
     }
 
 
 def restore(client: ClientState, state: dict[str, Any]) -> bytes:
-    """Restore a client's state from another process; return its pending request, or no bytes.
+    """Restore a client's state from another process, and return the input to parse first.
 
     Releases up to 0.2.0.dev0 send only a part of the state. If this process cannot serve the client
-    as the other one did, the client `is_leaving`.
+    as the other one did, it sets `client.is_leaving`, which ends the connection.
     """
     client.number = state.get("number", client.number)
-    client.name, client.dialect = state["name"], DIALECTS[state["version"]]
-    client.is_authenticated, client.waited_s = True, state["waited_s"]
+    client.name = state["name"]
+    client.dialect = DIALECTS[state["version"]]
+    client.is_authenticated = True  # Only clients that have logged in are handed over.
+    client.waited_s = state["waited_s"]
     client.password_given = state.get(PASSWORD, client.password_given)
     client.has_waited = state.get("has_waited", False)
     client.may_have_lost_scripts = not state.get("has_scripts", False)
     if client.keyspace is not None:
         client.keyspace = client.keyspace.database(state["database"])
     _restore_transaction(client, state)
+
     for kind, names in state.get("subscriptions", {}).items():
         if names and client.subscribe_now(SubscriptionKind[kind], names) is None:
-            client.is_leaving = True  # There is no room; it must not wait for messages in vain.
-    begun: bytes = state["begun"]
-    return begun
+            # The memory limit is reached; the client must not wait for messages in vain.
+            client.is_leaving = True
+    pending_input: bytes = state["begun"]
+    return pending_input
 
 
 def _restore_transaction(client: ClientState, state: dict[str, Any]) -> None:
@@ -124,6 +150,6 @@ def _restore_transaction(client: ClientState, state: dict[str, Any]) -> None:
         if isinstance(call := call_of(client, request), Call):
             transaction.queue(call, call.arguments)
         else:
-            client.is_leaving = True  # This version lacks the command.
+            client.is_leaving = True  # This release lacks the command.
     if transaction.has_begun and client.keyspace is None:
         client.is_leaving = True  # The node no longer stores values.

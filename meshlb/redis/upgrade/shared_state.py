@@ -1,7 +1,7 @@
-"""Passes what all Redis clients of a node share to its next process: scripts and counters.
+"""Hands the cached Lua scripts and the counters over to a node's next process, in a hot upgrade.
 
-Redis keeps both until it restarts, and a client whose connection stays open relies on that.
-`client_handover` has the state of each client.
+Redis keeps both until it restarts, and a client whose connection stays open relies on that. All
+clients share this state; `client_handover` handles the state of each single client.
 """
 
 from typing import Any
@@ -17,7 +17,8 @@ def state_of(counters: RedisCounters) -> dict[str, Any]:
         "started_at": counters.started_at,
         "connections": counters.connections,
         "commands": counters.commands,
-        # Running nodes up to 0.3.1 import this file once it is installed, and lack this counter.
+        # A running node of a release up to 0.3.1 imports this file from the newly installed
+        # release, and its own `RedisCounters` lacks this counter.
         "rebalanced": getattr(counters, "rebalanced", 0),
     }
 
@@ -26,5 +27,6 @@ def restore(counters: RedisCounters, state: dict[str, Any]) -> None:
     """Continue with the state of the previous process, before any client is served."""
     SCRIPTS.restore(state["scripts"])
     counters.started_at = state["started_at"]
-    counters.connections, counters.commands = state["connections"], state["commands"]
+    counters.connections = state["connections"]
+    counters.commands = state["commands"]
     counters.rebalanced = state.get("rebalanced", 0)  # Releases up to 0.3.2 lack it.
