@@ -1,4 +1,5 @@
-"""The commands of Redis clients, one file for each subject; `answering` finds and runs them.
+"""The Redis commands, in one file for each subject; `answering` looks them up and runs them.
 
-Commands on keys are pure functions (`meshlb.redis.keys.changes`) wherever possible.
+Wherever possible, a command on keys does no I/O itself. It returns a plan: pure functions from what
+its keys hold to their new content and a reply. See `meshlb.redis.keys.changes`.
 """

@@ -1,4 +1,10 @@
-"""Looks up the command of a request, checks its number of arguments and the login, and runs it."""
+"""Dispatches the requests of Redis clients to the commands that implement them.
+
+For each request, the client's connection first calls `call_of`, which looks up the command, and
+checks its number of arguments and the login. `answer` can then execute any command. As a shortcut,
+the connection asks `plan_of` whether the request is a plain operation on one key, which it can
+batch with other pipelined requests.
+"""
 
 from typing import Final
 
@@ -40,21 +46,23 @@ COMMANDS: Final[dict[str, Command]] = {
 WITH_SUBCOMMANDS: Final = (
     frozenset(name.partition("|")[0] for name in COMMANDS if "|" in name) - COMMANDS.keys()
 )
-"""Commands whose first argument selects a subcommand."""
+"""Commands such as CLIENT, whose first argument selects a subcommand."""
 
 QUEUED: Final = StatusReply("QUEUED")
 
 
 def call_of(client: ClientState, request: Request) -> Call | ErrorReply:
-    """Return the command of a request, or the reason why it cannot run."""
-    word, *arguments = request
-    name = shown(word).upper()
+    """Return the command of a request with its arguments, or the error that refuses it."""
+    command_word, *arguments = request
+    name = shown(command_word).upper()
     if name in WITH_SUBCOMMANDS:
         if not arguments:
             return _wrong_number(name)
         name = f"{name}|{shown(arguments[0]).upper()}"
         arguments = arguments[1:]
+
     command = COMMANDS.get(name)
+    # A node without a keyspace offers only publish and subscribe.
     if command is None or (client.keyspace is None and command.needs_keys):
         return _unknown(client, name)
     if len(arguments) not in command.arguments:
@@ -71,8 +79,13 @@ def call_of(client: ClientState, request: Request) -> Call | ErrorReply:
 
 
 async def answer(client: ClientState, call: Call | ErrorReply) -> bytes:
-    """Execute a request, and return the reply, or the rest of one that was sent in part."""
+    """Execute a request, or queue it after MULTI; return the encoded reply.
+
+    If the command has already sent a part of its reply, as a long SUBSCRIBE does, the result is
+    only the remainder.
+    """
     if isinstance(call, ErrorReply):
+        # As in Redis, a request that is refused after MULTI makes EXEC fail.
         client.transaction.is_faulty = client.transaction.is_open
         reply: Reply = call
     elif client.transaction.is_open and call.command.is_queued:
@@ -83,16 +96,17 @@ async def answer(client: ClientState, call: Call | ErrorReply) -> bytes:
 
 
 def plan_of(client: ClientState, call: Call | ErrorReply) -> CommandPlan | None:
-    """Return the plan of a request that is one step on one key, or needs a transaction.
+    """Return the plan of a request if that plan has exactly one step (an operation on one key).
 
-    It is None if `answer` has to reply, even if only with an error.
+    This includes commands such as RENAME, whose one step only signals that they need a transaction.
+    None means that the caller has to execute the request in another way, such as with `answer`.
     """
     if isinstance(call, ErrorReply) or call.command.plan is None or client.transaction.is_open:
         return None
     try:
         plan = call.command.plan(call.arguments)
     except CommandError:
-        return None
+        return None  # `answer` will meet the same error, and reply with it.
     return plan if len(plan.steps) == 1 else None
 
 
@@ -103,12 +117,14 @@ def _queue(client: ClientState, call: Call) -> Reply:
 
 
 def _unknown(client: ClientState, name: str) -> ErrorReply:
-    can = (
+    capabilities = (
         "speaks publish and subscribe only"
         if client.keyspace is None
         else "supports strings, hashes, sets, lists, streams, transactions, publish and subscribe"
     )
-    return ErrorReply(f"ERR unknown command '{name.replace('|', ' ')}': a meshlb node {can}")
+    return ErrorReply(
+        f"ERR unknown command '{name.replace('|', ' ')}': a meshlb node {capabilities}"
+    )
 
 
 def _wrong_number(name: str) -> ErrorReply:

@@ -1,8 +1,9 @@
 """Waits for keys on behalf of blocking commands, such as `BLPOP jobs 5`.
 
 The command is tried again whenever one of its keys changes. If it pops an element for a client that
-has disconnected meanwhile, the element is put back. A waiting client that the node has to
-disconnect gets no reply: its library reconnects, and waits again.
+has disconnected meanwhile, the element is put back. If the node has to disconnect a blocked client,
+for example to shut down, it sends no reply: the client's Redis library reconnects, and blocks
+again.
 """
 
 import math
@@ -20,27 +21,33 @@ from meshlb.redis.keys.keyspace import Keyspace, failure
 from meshlb.redis.protocol.replies import NO_ARRAY, ErrorReply, Reply
 
 POLL_KEYS_S: Final = 1.0
-"""How often a blocked command checks its keys.
+"""How often a blocked command checks its keys even without a notification.
 
-A node that does not vote on values is not notified of changes.
+Polling is needed because a node that is not a voter in the consensus on Redis data is not notified
+of changes.
 """
 
 
 GiveBack: TypeAlias = Callable[[Reply], Awaitable[object]]
+"""Puts popped elements back; its argument is the reply that the client can no longer receive."""
 
 TryOnce: TypeAlias = Callable[[bool], Awaitable[Reply]]
 """Tries a blocking command once; returns its reply, or None if it has to keep waiting.
 
-Its argument tells whether the client has waited already. If so, a key of another type is treated as
-missing, because the client sent its request when there was no such key.
+Its argument is False for the first attempt, and True once the client has blocked. In later attempts
+a key of the wrong type is treated as missing, because there was no such key when the client sent
+its request.
 """
 
 _TRY_AGAIN: Final = "TRYAGAIN "
-"""Beginning of a reply which means that nothing was done, and that the next try may succeed."""
+"""The start of an error which means that nothing was done, and that a retry may succeed."""
 
 
 class NoReplyError(MeshlbError):
-    """A blocked client is disconnected or handed over without a reply; nothing was changed."""
+    """A blocked client gets no reply, and nothing was changed.
+
+    The client is being disconnected, or handed over to the new process in a hot upgrade.
+    """
 
 
 async def until_found(
@@ -49,60 +56,70 @@ async def until_found(
     keys: Iterable[bytes],
     attempt: TryOnce,
     timeout_s: float,
-    give_back: GiveBack | None = None,
+    undo_pop: GiveBack | None = None,
 ) -> Reply:
-    """Retry `attempt` until it returns a reply, and return that; None after the timeout.
+    """Retry `attempt` until it returns a reply, and return that reply; None after the timeout.
 
-    If the client may not wait, `attempt` is called once. It is never cancelled, neither at the
-    timeout nor when the client leaves, because it may already have popped an element.
+    Within a transaction the client may not block, so `attempt` is called just once. An attempt is
+    never cancelled, neither at the timeout nor when the client leaves, because it may already have
+    popped an element.
 
     Args:
         keys: `attempt` is called whenever one of them has changed.
         attempt: tries the command once. It also sees values that have expired since the
             request, because a value meant for the waiting client may have a very short TTL.
-        timeout_s: the timeout; 0 for none.
-        give_back: undoes what `attempt` has done, by its reply, if the client has left by then.
+        timeout_s: the timeout; 0 to wait for ever.
+        undo_pop: is called with the reply to undo the pop, if the client has left by then.
 
     Raises:
-        NoReplyError: the client has to go or has left, so its further requests must not run.
+        NoReplyError: the node is draining the connection, or the client has left. Its further
+            requests must not run.
     """
     if not client.may_wait:
         return await attempt(False)
+
     client.has_waited = True
-    began_at = trio.current_time() - client.waited_s
-    deadline = began_at + (timeout_s or math.inf)
-    waits_since = WAITS_SINCE_MS.set(keyspace.clock_ms() - int(client.waited_s * 1_000))
+    # If the client was handed over in a hot upgrade, part of its timeout has already passed.
+    blocked_since = trio.current_time() - client.waited_s
+    deadline = blocked_since + (timeout_s or math.inf)
+    # This context variable keeps values visible that expire while the client is blocked.
+    context_token = WAITS_SINCE_MS.set(keyspace.clock_ms() - int(client.waited_s * 1_000))
     try:
         reply = await _wait(client, keyspace, keys, partial(_reply_of, attempt), deadline)
         has_popped = reply is not None and not isinstance(reply, ErrorReply)
-        if has_popped and give_back is not None and not client.is_connected():
-            await give_back(reply)
+        if has_popped and undo_pop is not None and not client.is_connected():
+            await undo_pop(reply)
     finally:
-        WAITS_SINCE_MS.reset(waits_since)
+        WAITS_SINCE_MS.reset(context_token)
+
     client.waited_s = 0.0
     if reply is None and (client.has_to_go or not client.is_connected()):
-        client.waited_s = trio.current_time() - began_at
+        client.waited_s = (
+            trio.current_time() - blocked_since
+        )  # For the next process, in an upgrade.
         raise NoReplyError
     return reply
 
 
 async def _reply_of(attempt: TryOnce, has_waited: bool) -> Reply:
+    """Return the reply of `attempt`, or its error as a reply; None means to keep waiting."""
     try:
         reply = await attempt(has_waited)
     except (CommandError, ValuesError) as error:
         reply = failure(error)
-    is_undecided = isinstance(reply, ErrorReply) and reply.startswith(_TRY_AGAIN)
-    return None if is_undecided else reply
+    should_retry = isinstance(reply, ErrorReply) and reply.startswith(_TRY_AGAIN)
+    return None if should_retry else reply
 
 
-async def find_in(keys: Iterable[bytes], take: Callable[[bytes], Awaitable[Reply]]) -> Reply:
-    """Try `take` on each key, and return the first non-null reply; skip keys of the wrong type.
+async def find_in(keys: Iterable[bytes], try_key: Callable[[bytes], Awaitable[Reply]]) -> Reply:
+    """Call `try_key` on one key after the other; return the first non-null reply, or None.
 
-    This is for clients that have waited already.
+    This is for a client that has already blocked, so keys of the wrong type are skipped instead of
+    causing an error (see `TryOnce`).
     """
     for key in keys:
         try:
-            reply = await take(key)
+            reply = await try_key(key)
         except CommandError as error:
             if str(error) == WRONG_TYPE:
                 continue
@@ -119,26 +136,29 @@ async def _wait(
     attempt: TryOnce,
     deadline: float,
 ) -> Reply:
-    has_left = False
+    """Retry `attempt` when a key changes; return None at `deadline`, or if the connection ends."""
+    is_disconnecting = False
 
     async def watch_disconnect() -> None:
-        nonlocal has_left
+        nonlocal is_disconnecting
         await client.until_gone()
-        has_left = True
-        watch.changed.set()
+        is_disconnecting = True
+        watch.changed.set()  # Wake the loop below.
 
+    # Watch before the first attempt, so that a change during that attempt is not missed.
     with keyspace.watch(keys) as watch:
         if (reply := await attempt(False)) is not None:
             return reply
+
         client.counters.waiting += 1
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(watch_disconnect)
-                while reply is None and not has_left and trio.current_time() < deadline:
+                while reply is None and not is_disconnecting and trio.current_time() < deadline:
                     with trio.move_on_at(min(deadline, trio.current_time() + POLL_KEYS_S)):
                         await watch.changed.wait()
                     watch.changed = trio.Event()
-                    if not has_left:
+                    if not is_disconnecting:
                         reply = await attempt(True)
                 nursery.cancel_scope.cancel()
         finally:

@@ -1,4 +1,9 @@
-"""Commands about the connection and the server, such as PING, AUTH, HELLO, CLIENT and INFO."""
+"""Commands about the connection and the server, such as PING, AUTH, HELLO, CLIENT and INFO.
+
+The numbers after a command's name are its minimum and maximum number of arguments. `no_auth` allows
+a command before the login, `for_subscribers` allows it in subscriber mode, and with
+`is_queued=False` it runs immediately even after MULTI.
+"""
 
 import time
 from operator import attrgetter
@@ -14,10 +19,10 @@ from meshlb.redis.protocol.replies import OK, ErrorReply, Reply, StatusReply, Te
 from meshlb.redis.protocol.resp import DIALECTS, Request
 
 REDIS_VERSION: Final = "7.0.0"
-"""The version of Redis whose commands are implemented; clients derive from it what they can use."""
+"""The version of Redis that is reported; clients derive from it which commands they can use."""
 
 SHOWN_CHARACTERS_MAX: Final = 128
-"""How much of a client's text an error repeats."""
+"""How much of a client's argument is quoted in an error message."""
 
 _BAD_NAME: Final = ErrorReply(
     "ERR Client names cannot contain spaces, newlines or special characters."
@@ -25,19 +30,24 @@ _BAD_NAME: Final = ErrorReply(
 _BAD_PASSWORD: Final = ErrorReply("WRONGPASS invalid username-password pair or user is disabled.")
 
 _UNKNOWN_ADDRESS: Final = "?:0"
-"""Redis writes this if it does not know the address; workers of `rq` need some address."""
+"""The address that CLIENT LIST shows for every client.
+
+Redis writes this if it does not know the address. The workers of the job queue `rq` need the field
+to be present.
+"""
 
 COMMANDS: Final = CommandTable()
 
 
 def shown(word: bytes) -> str:
-    """Return the beginning of `word`, for an error."""
+    """Return the start of a client's argument as text, to be quoted in an error message."""
     return word[:SHOWN_CHARACTERS_MAX].decode(errors="replace")
 
 
 @COMMANDS.command("PING", 0, 1, for_subscribers=True)
 def _ping(client: ClientState, arguments: Request) -> Reply:
     if client.is_subscribed:
+        # In subscriber mode, Redis answers with an array that looks like a published message.
         return [b"pong", b"".join(arguments)]
     return arguments[0] if arguments else StatusReply("PONG")
 
@@ -46,7 +56,7 @@ COMMANDS.command("ECHO", 1)(lambda client, arguments: arguments[0])
 
 
 def time_of_day() -> Reply:
-    """Return the reply of TIME: the seconds since 1970, and the microseconds of the present one."""
+    """Return the reply of TIME: the seconds since 1970, and the microseconds within the second."""
     return [b"%d" % part for part in divmod(time.time_ns() // 1_000, 1_000_000)]
 
 
@@ -71,24 +81,28 @@ def _refuse(client: ClientState, reply: ErrorReply) -> ErrorReply:
 
 @COMMANDS.command("HELLO", 0, MANY, no_auth=True)
 def _hello(client: ClientState, arguments: Request) -> Reply:
+    # Without arguments, HELLO keeps the current version of the protocol.
     version, *options = arguments or [b"%d" % client.dialect.version]
     if not version.isdigit():
         return ErrorReply("ERR Protocol version is not an integer or out of range")
+    # The slice is for `int`, which raises an error for thousands of digits.
     dialect = DIALECTS.get(int(version[:SHOWN_CHARACTERS_MAX]))
     if dialect is None:
         return ErrorReply("NOPROTO unsupported protocol version")
-    name = client.name
+
+    name = client.name  # It is kept unless the option SETNAME replaces it.
     while options:
         match [options[0].upper(), *options[1:]]:
-            case [b"AUTH", user, password, *rest]:
+            case [b"AUTH", user, password, *remaining_options]:
                 if not client.log_in(user, password):
                     return _refuse(client, _BAD_PASSWORD)
-            case [b"SETNAME", name, *rest]:
+            case [b"SETNAME", name, *remaining_options]:
                 if not _is_name(name):
                     return _BAD_NAME
             case _:
                 return ErrorReply(f"ERR Syntax error in HELLO option '{shown(options[0])}'")
-        options = rest
+        options = remaining_options
+
     if not client.is_authenticated:
         client.counters.logins_refused += 1
         return ErrorReply(
@@ -96,6 +110,7 @@ def _hello(client: ClientState, arguments: Request) -> Reply:
             "HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and "
             "select the RESP protocol version at the same time"
         )
+
     client.dialect = dialect
     client.name = name
     return {
@@ -115,7 +130,9 @@ def _select(client: ClientState, arguments: Request) -> Reply:
         number = integer(arguments[0])
     except CommandError as error:
         return ErrorReply(error)
-    if not 0 <= number < (1 if client.keyspace is None else DATABASES):
+    # A node without a keyspace offers only publish and subscribe, and accepts only database 0.
+    database_count = 1 if client.keyspace is None else DATABASES
+    if not 0 <= number < database_count:
         return ErrorReply("ERR DB index is out of range")
     if client.keyspace is not None:
         client.keyspace = client.keyspace.database(number)
@@ -152,18 +169,21 @@ COMMANDS.command("CLIENT|SETINFO", 2)(lambda client, arguments: OK)
 
 
 def _described(client: ClientState) -> str:
+    """Return the line that describes a client in CLIENT LIST and CLIENT INFO."""
     database = 0 if client.keyspace is None else client.keyspace.number
     version = client.dialect.version
     name = client.name.decode()
-    about = f"id={client.number} addr={_UNKNOWN_ADDRESS} name={name} db={database}"
-    return f"{about} user={USER.decode()} resp={version}\n"
+    first_fields = f"id={client.number} addr={_UNKNOWN_ADDRESS} name={name} db={database}"
+    return f"{first_fields} user={USER.decode()} resp={version}\n"
 
 
 @COMMANDS.command("CLIENT|LIST")
 def _list(client: ClientState, arguments: Request) -> Reply:
     """List the clients of this node; job queues find their workers here, by their names."""
-    others = [each for each in client.hub.clients if isinstance(each, ClientState)]
-    return TextReply("".join(map(_described, sorted(others, key=attrgetter("number")))))
+    clients = [
+        subscriber for subscriber in client.hub.clients if isinstance(subscriber, ClientState)
+    ]
+    return TextReply("".join(map(_described, sorted(clients, key=attrgetter("number")))))
 
 
 COMMANDS.command("CLIENT|INFO")(lambda client, arguments: TextReply(_described(client)))
@@ -194,6 +214,7 @@ def _info(client: ClientState, arguments: Request) -> Reply:
             "maxmemory": client.keyspace.values.room_bytes,
             "maxmemory_policy": "noeviction",
         }
+
     lines = [
         line
         for section, fields in sections.items()
@@ -202,5 +223,5 @@ def _info(client: ClientState, arguments: Request) -> Reply:
     return TextReply("\r\n".join(lines))
 
 
-# Clients work without a description of the commands.
+# COMMAND describes no commands, because client libraries work without those descriptions.
 COMMANDS.command("COMMAND", 0, MANY)(lambda client, arguments: [])

@@ -1,4 +1,9 @@
-"""Commands on keys of any type, such as DEL, EXPIRE, RENAME and SCAN; also CONFIG GET and SET."""
+"""Commands on keys of any type, such as DEL, EXPIRE, RENAME and SCAN; also CONFIG GET and SET.
+
+Most are implemented by a planner, which parses the arguments and returns a `CommandPlan`. Each step
+of that plan is a pure function. It gets the `Document` that one key holds (None for a missing key)
+and the time, and returns `KeyOutcome(new document, reply, keyspace events)`. See `keys.changes`.
+"""
 
 import os
 from bisect import bisect_left
@@ -33,15 +38,17 @@ from meshlb.redis.protocol.resp import Request
 from meshlb.redis.turns import TaskPace, slices
 
 KEYS_LISTED_MAX: Final = 100_000
-"""Keys in one reply of KEYS; clients with more keys have to use SCAN."""
+"""The most keys in one reply of KEYS; clients with more keys have to use SCAN."""
 
 COMMANDS: Final = CommandTable()
 
 
-# Numbers of keys ---------------------------------------------------------------------------
+# DEL, EXISTS and TYPE ----------------------------------------------------------------------
 
 
 def _delete(document: Document | None, now_ms: int) -> KeyOutcome:
+    # `DELETED_BY_NAME` is for the store, also if the key seems to be missing. While the cluster's
+    # clock is only estimated, the store hides an expired value but keeps it, and it could reappear.
     if document is None:
         return KeyOutcome(None, 0, (DELETED_BY_NAME,))
     return KeyOutcome(None, 1, ("del", DELETED_BY_NAME))
@@ -52,15 +59,22 @@ def _is_there(document: Document | None, now_ms: int) -> KeyOutcome:
 
 
 def _counting(change: KeyChange, *, is_read: bool) -> Planner:
+    """Return a planner that applies `change` to each key, and counts the replies that are 1."""
+
     def plan(arguments: Request) -> CommandPlan:
-        times = dict.fromkeys(arguments, 0)
+        # As in Redis, `EXISTS a a` counts the key twice, but `DEL a a` only once.
+        count_by_key = dict.fromkeys(arguments, 0)
         for key in arguments:
-            times[key] = times[key] + 1 if is_read else 1  # A deleted key is counted once.
+            count_by_key[key] = count_by_key[key] + 1 if is_read else 1
 
         def add_up(replies: Sequence[Reply]) -> Reply:
-            return sum(n for n, reply in zip(times.values(), replies, strict=True) if reply)
+            return sum(
+                count for count, reply in zip(count_by_key.values(), replies, strict=True) if reply
+            )
 
-        return CommandPlan([KeyEdit(key, change) for key in times], add_up, may_overlap=is_read)
+        return CommandPlan(
+            [KeyEdit(key, change) for key in count_by_key], add_up, may_overlap=is_read
+        )
 
     return plan
 
@@ -86,10 +100,18 @@ _CONDITIONS: Final = frozenset({b"NX", b"XX", b"GT", b"LT"})
 
 
 def _expiring(command: str, unit_ms: int, *, is_absolute: bool) -> Planner:
+    """Return the planner of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT.
+
+    Args:
+        command: the command's name, for error messages.
+        unit_ms: the unit of the time argument: 1,000 for seconds.
+        is_absolute: whether that argument is a Unix time instead of a duration.
+    """
+
     def plan(arguments: Request) -> CommandPlan:
-        key, amount, *words = arguments
+        key, amount, *options = arguments
         expiry = Expiry(integer(amount), unit_ms, is_absolute, command)
-        conditions = {word.upper() for word in words}
+        conditions = {word.upper() for word in options}
         if unknown := conditions - _CONDITIONS:
             raise CommandError(f"ERR Unsupported option {unknown.pop().decode(errors='replace')}")
         if b"NX" in conditions and len(conditions) > 1:
@@ -100,26 +122,31 @@ def _expiring(command: str, unit_ms: int, *, is_absolute: bool) -> Planner:
             raise CommandError("ERR GT and LT options at the same time are not compatible")
 
         def change(document: Document | None, now_ms: int) -> KeyOutcome:
-            at_ms = expiry.at_ms(now_ms)
-            if document is None or not _is_met(conditions, document.expires_at_ms, at_ms):
+            expires_at_ms = expiry.at_ms(now_ms)
+            if document is None or not _is_met(conditions, document.expires_at_ms, expires_at_ms):
                 return KeyOutcome(document, 0)
-            if at_ms <= now_ms:
+            if expires_at_ms <= now_ms:  # An expiry in the past deletes the key.
                 return KeyOutcome(None, 1, ("del",))
-            renewed = with_expiry(document, at_ms, now_ms, is_exact=is_absolute)
+            renewed = with_expiry(document, expires_at_ms, now_ms, is_exact=is_absolute)
             return KeyOutcome(renewed, 1, ("expire",))
 
+        # A change that only moves the expiry may run concurrently with the client's pipelined
+        # reads; a change that might delete the key may not.
         return CommandPlan([KeyEdit(key, change)], may_overlap=expiry.is_ahead)
 
     return plan
 
 
-def _is_met(conditions: set[bytes], before_ms: int, after_ms: int) -> bool:
-    """Return whether an expiry may be replaced; 0 stands for none, which is later than any."""
+def _is_met(conditions: set[bytes], old_expiry_ms: int, new_expiry_ms: int) -> bool:
+    """Return whether NX, XX, GT and LT allow the expiry `old_expiry_ms` to become `new_expiry_ms`.
+
+    A `old_expiry_ms` of 0 means that the key never expires, which is later than any time.
+    """
     return not (
-        (b"NX" in conditions and before_ms)
-        or (b"XX" in conditions and not before_ms)
-        or (b"GT" in conditions and (not before_ms or after_ms <= before_ms))
-        or (b"LT" in conditions and 0 < before_ms <= after_ms)
+        (b"NX" in conditions and old_expiry_ms)
+        or (b"XX" in conditions and not old_expiry_ms)
+        or (b"GT" in conditions and (not old_expiry_ms or new_expiry_ms <= old_expiry_ms))
+        or (b"LT" in conditions and 0 < old_expiry_ms <= new_expiry_ms)
     )
 
 
@@ -140,15 +167,21 @@ def _persist(arguments: Request) -> CommandPlan:
 
 
 def _ttl_planner(unit_ms: int, *, is_absolute: bool) -> Planner:
-    def change(document: Document | None, now_ms: int) -> KeyOutcome:
+    """Return the planner of TTL or PTTL, or with `is_absolute` of EXPIRETIME or PEXPIRETIME.
+
+    As in Redis, the reply is -2 for a missing key, and -1 for a key that never expires.
+    """
+
+    def read_ttl(document: Document | None, now_ms: int) -> KeyOutcome:
         if document is None:
             return KeyOutcome(None, -2)
         if not document.expires_at_ms:
             return KeyOutcome(document, -1)
-        at_ms = document.expires_at_ms - (0 if is_absolute else now_ms)
-        return KeyOutcome(document, (at_ms + unit_ms // 2) // unit_ms)
+        reply_ms = document.expires_at_ms - (0 if is_absolute else now_ms)
+        rounded = (reply_ms + unit_ms // 2) // unit_ms
+        return KeyOutcome(document, rounded)
 
-    return lambda arguments: looking(arguments[0], change)
+    return lambda arguments: looking(arguments[0], read_ttl)
 
 
 COMMANDS.plan("TTL", 1)(_ttl_planner(1_000, is_absolute=False))
@@ -161,38 +194,47 @@ COMMANDS.plan("PEXPIRETIME", 1)(_ttl_planner(1, is_absolute=True))
 
 
 def _renaming(*, may_replace: bool) -> Planner:
+    """Return the planner of RENAME, or of RENAMENX, which does not replace an existing key."""
+
     def plan(arguments: Request) -> CommandPlan:
         source, target = arguments
+        # The steps below pass the document on in this list. Empty means that nothing is to move.
         moved: list[Document] = []
-        uid = os.urandom(16)
+        stream_uid = os.urandom(16)  # A renamed stream needs a new id, which names its chunks.
 
-        def look(document: Document | None, now_ms: int) -> KeyOutcome:
+        def read_source(document: Document | None, now_ms: int) -> KeyOutcome:
             if document is None:
                 raise CommandError("ERR no such key")
             content = document.content
-            if isinstance(content, Elements | Items):  # The parts belong to the old key.
+            # A large collection or stream keeps most of its elements in separate values. Those
+            # belong to the old key, so the new key gets a copy with all elements inline.
+            if isinstance(content, Elements | Items):
                 content.load()
                 content = content.undivided()
             elif isinstance(content, EntryStream):
                 content.drop_expired(now_ms // 1_000)
-                content = content.undivided(uid)
+                content = content.undivided(stream_uid)
             moved[:] = [document._replace(content=content)]
             return KeyOutcome(document, OK if may_replace else 0)
 
-        def look_at_target(document: Document | None, now_ms: int) -> KeyOutcome:
+        def check_target(document: Document | None, now_ms: int) -> KeyOutcome:
             if document is not None and not may_replace:
                 moved.clear()
             return KeyOutcome(document, None)
 
-        def leave(document: Document | None, now_ms: int) -> KeyOutcome:
+        def delete_source(document: Document | None, now_ms: int) -> KeyOutcome:
             return KeyOutcome(None, 1, ("rename_from",)) if moved else KeyOutcome(document, 0)
 
-        def put(document: Document | None, now_ms: int) -> KeyOutcome:
+        def write_target(document: Document | None, now_ms: int) -> KeyOutcome:
             return KeyOutcome(moved[0], 1, ("rename_to",)) if moved else KeyOutcome(document, 0)
 
-        steps = [KeyEdit(source, look)]
+        steps = [KeyEdit(source, read_source)]
         if source != target:
-            steps += [KeyEdit(target, look_at_target), KeyEdit(source, leave), KeyEdit(target, put)]
+            steps += [
+                KeyEdit(target, check_target),
+                KeyEdit(source, delete_source),
+                KeyEdit(target, write_target),
+            ]
         return CommandPlan(steps, lambda replies: OK if may_replace else replies[-1])
 
     return plan
@@ -202,74 +244,85 @@ COMMANDS.ordered("RENAME", 2)(_renaming(may_replace=True))
 COMMANDS.ordered("RENAMENX", 2)(_renaming(may_replace=False))
 
 
-# Lists of keys -----------------------------------------------------------------------------
+# SCAN, KEYS, DBSIZE and flushing -----------------------------------------------------------
 
 CURSOR_BYTES: Final = 6
-"""Size of a cursor, which has to be an exact number in JavaScript as well."""
+"""The size of a SCAN cursor; it is small enough to be an exact number in JavaScript."""
 
 _CURSORS: Final = 256**CURSOR_BYTES
 
 
 def _cursor_at(key: bytes, prefix: bytes) -> int:
-    """Return the cursor of `key` among keys that begin with `prefix`; several keys may share it."""
+    """Return the SCAN cursor of `key`: its first few bytes after `prefix`, as a number.
+
+    Cursors are therefore in the same order as their keys, but several keys may share a cursor.
+    """
     return int.from_bytes(key[len(prefix) :][:CURSOR_BYTES].ljust(CURSOR_BYTES, b"\0"))
 
 
 @COMMANDS.task("SCAN", 1, MANY)
 async def _scan(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-    """List keys from a cursor on; a cursor is a few bytes of a key, so it is valid at any node.
+    """Return the next cursor and a page of keys.
 
-    Keys with the same cursor are returned together, so there may be more than COUNT says.
+    A cursor is made of a few bytes of a key, so it is valid at any node. Keys with the same cursor
+    are returned together, so there may be more than COUNT says.
     """
     cursor, pattern, count, wanted_type = scan_options(arguments, has_type=True)
     cursor = min(cursor, _CURSORS - 1)
     count = min(count, KEYS_LISTED_MAX)
-    found, following = await _keys_from(keyspace, cursor, literal_prefix(pattern), count)
+    candidates, next_cursor = await _keys_from(keyspace, cursor, literal_prefix(pattern), count)
+
     matches = matcher_of(pattern)
     matching: list[bytes] = []
     pace = TaskPace()
-    for part in slices(found):
-        matching += filter(matches, part)
+    for batch in slices(candidates):
+        matching += filter(matches, batch)
         await pace.step()
+
     if wanted_type is not None:
         types = await keyspace.change_all([KeyEdit(key, _name_type) for key in matching])
-        named = zip(matching, types, strict=True)
-        matching = [key for key, name in named if name == wanted_type]
-    return [b"%d" % following, matching]
+        keys_with_types = zip(matching, types, strict=True)
+        matching = [key for key, key_type in keys_with_types if key_type == wanted_type]
+    return [b"%d" % next_cursor, matching]
 
 
 async def _keys_from(
     keyspace: Keyspace, cursor: int, prefix: bytes, count: int
 ) -> tuple[list[bytes], int]:
-    """Return `count` keys, plus any that share the last key's cursor, and the next cursor."""
+    """Return `count` keys from `cursor` on, plus any that share the last one's cursor.
+
+    Only keys that begin with `prefix` are listed. The second result is the next cursor, or 0 if
+    there are no further keys.
+    """
     start = prefix + cursor.to_bytes(CURSOR_BYTES).rstrip(b"\0")
-    found: list[bytes] = []
-    limit = min(count + 1, KEYS_AT_A_TIME)
+    keys: list[bytes] = []
+    limit = min(count + 1, KEYS_AT_A_TIME)  # The extra key shows whether the scan goes on.
     while page := await keyspace.keys(start, prefix=prefix, limit=limit):
-        found += page
-        if len(found) > count:
-            following = _cursor_at(found[count - 1], prefix) + 1
-            if _cursor_at(found[-1], prefix) >= following:
-                end = bisect_left(found, following, count, key=lambda key: _cursor_at(key, prefix))
-                return found[:end], following
+        keys += page
+        if len(keys) > count:
+            next_cursor = _cursor_at(keys[count - 1], prefix) + 1
+            # The reply can end only once a key with a higher cursor has been read.
+            if _cursor_at(keys[-1], prefix) >= next_cursor:
+                end = bisect_left(keys, next_cursor, count, key=lambda key: _cursor_at(key, prefix))
+                return keys[:end], next_cursor
         start = after(page[-1])
         limit = KEYS_AT_A_TIME
         await trio.lowlevel.checkpoint()
-    return found, 0
+    return keys, 0
 
 
 @COMMANDS.task("KEYS", 1)
 async def _keys(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
     matches = matcher_of(arguments[0])
     prefix = start = literal_prefix(arguments[0])
-    found: list[bytes] = []
+    matching: list[bytes] = []
     while page := await keyspace.keys(start, prefix=prefix):
-        found += filter(matches, page)
-        if len(found) > KEYS_LISTED_MAX:
+        matching += filter(matches, page)
+        if len(matching) > KEYS_LISTED_MAX:
             raise CommandError(f"ERR more than {KEYS_LISTED_MAX:,} keys match: use SCAN")
         start = after(page[-1])
         await trio.lowlevel.checkpoint()
-    return found
+    return matching
 
 
 @COMMANDS.task("DBSIZE")
@@ -322,8 +375,9 @@ async def _flush_all(client: ClientState, keyspace: Keyspace, arguments: Request
     _check_flush_option(arguments)
     for number in range(DATABASES):
         database = keyspace.database(number)
-        # Expired streams leave their chunks behind. These are listed first, because a later chunk
-        # may belong to a stream that a client has begun since the keys were deleted.
+        # A stream keeps its older entries in chunks, in a hidden database, and an expired stream
+        # leaves them behind. The chunks are listed first, because a later chunk may belong to a
+        # stream that a client has created since the keys were deleted.
         chunk_pages = await _pages_of(database.chunks)
         await _delete_all(database)
         for page in chunk_pages:
@@ -332,6 +386,7 @@ async def _flush_all(client: ClientState, keyspace: Keyspace, arguments: Request
 
 
 def _check_flush_option(arguments: Request) -> None:
+    """Raise a syntax error for any option but SYNC and ASYNC, which make no difference here."""
     if [word.upper() for word in arguments] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
 
@@ -343,12 +398,16 @@ _EVENTS: Final = b"notify-keyspace-events"
 
 @COMMANDS.task("CONFIG|GET", 1, MANY)
 async def _settings(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-    """Answer only for `notify-keyspace-events`: keyspace notifications are always on."""
-    return {_EVENTS: b"AKE"} if any(matcher_of(each)(_EVENTS) for each in arguments) else {}
+    """Report `notify-keyspace-events`, the only setting, if one of the patterns matches it.
+
+    Keyspace notifications are always on, which Redis writes as `AKE`.
+    """
+    return {_EVENTS: b"AKE"} if any(matcher_of(pattern)(_EVENTS) for pattern in arguments) else {}
 
 
 @COMMANDS.task("CONFIG|SET", 2, MANY)
 async def _set(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+    """Accept only `notify-keyspace-events`, and ignore it: notifications are always on."""
     if {name.lower() for name in arguments[::2]} == {_EVENTS}:
         return OK
     raise CommandError("ERR CONFIG SET is not supported: a meshlb node is configured by its file")

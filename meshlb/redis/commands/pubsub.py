@@ -1,7 +1,10 @@
-"""The commands of publish and subscribe.
+"""The Redis commands for publish and subscribe, such as SUBSCRIBE, PUBLISH and PUBSUB.
 
-Unless a command has very many names or subscribers, it takes effect without yielding to other
-tasks, because a client that has seen another one subscribe may publish immediately.
+A command normally takes effect without yielding to other tasks, because a client that has seen
+another client subscribe may publish immediately. Only a command with very many channels or
+subscribers is spread over several time slices; its handler then returns an awaitable.
+
+`client.hub` holds the subscriptions of all clients of this node.
 """
 
 from collections.abc import Awaitable
@@ -34,42 +37,48 @@ COMMANDS: Final = CommandTable()
 
 
 def _subscribing(kind: SubscriptionKind) -> Run:
+    """Return the handler of SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`."""
+
     def run(client: ClientState, arguments: Request) -> Reply | Awaitable[Reply]:
-        if len(arguments) > STEPS_PER_TURN:
-            return subscribe(client, arguments)
+        if len(arguments) > STEPS_PER_TURN:  # Too many names for one time slice.
+            return subscribe_in_slices(client, arguments)
         if max(map(len, arguments)) > NAME_BYTES_MAX:
             return _LONG_NAME
-        return answer(client.subscribe_now(kind, arguments))
+        return reply_for(client.subscribe_now(kind, arguments))
 
-    async def subscribe(client: ClientState, arguments: Request) -> Reply:
+    async def subscribe_in_slices(client: ClientState, arguments: Request) -> Reply:
         if max(map(len, arguments)) > NAME_BYTES_MAX:
             return _LONG_NAME
-        return answer(await client.subscribe(kind, arguments))
+        return reply_for(await client.subscribe(kind, arguments))
 
-    def answer(confirmations: bytes | None) -> Reply:
+    def reply_for(confirmations: bytes | None) -> Reply:
         return _NO_ROOM if confirmations is None else EncodedReply(confirmations)
 
     return run
 
 
 def _unsubscribing(kind: SubscriptionKind) -> Run:
-    def run(client: ClientState, arguments: Request) -> Reply | Awaitable[Reply]:
-        names = arguments or client.first_names(kind, STEPS_PER_TURN + 1)
-        if 0 < len(names) <= STEPS_PER_TURN:
-            return EncodedReply(client.unsubscribe_now(kind, names))
-        return unsubscribe(client, arguments)
+    """Return the handler of UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE, depending on `kind`."""
 
-    async def unsubscribe(client: ClientState, arguments: Request) -> Reply:
+    def run(client: ClientState, arguments: Request) -> Reply | Awaitable[Reply]:
+        # Without arguments, the client leaves all its subscriptions of this kind. One name beyond
+        # the limit is enough to tell that they do not fit into one time slice.
+        names = arguments or client.first_names(kind, STEPS_PER_TURN + 1)
+        if 0 < len(names) <= STEPS_PER_TURN:  # `unsubscribe_now` needs at least one name.
+            return EncodedReply(client.unsubscribe_now(kind, names))
+        return unsubscribe_in_slices(client, arguments)
+
+    async def unsubscribe_in_slices(client: ClientState, arguments: Request) -> Reply:
         return EncodedReply(await client.unsubscribe(kind, arguments))
 
     return run
 
 
 def publication(kind: SubscriptionKind, arguments: Request) -> Publication:
-    """Return the publication of a PUBLISH command.
+    """Return the channel and the message of PUBLISH or SPUBLISH as a `Publication`.
 
     Raises:
-        CommandError: it is too long.
+        CommandError: the channel's name or the message is too long.
     """
     channel, message = arguments
     if len(channel) > NAME_BYTES_MAX:
@@ -90,6 +99,8 @@ def _publishing(kind: SubscriptionKind) -> Run:
 
 
 def _listing(kind: SubscriptionKind) -> Run:
+    """Return the handler of PUBSUB CHANNELS or PUBSUB SHARDCHANNELS."""
+
     async def run(client: ClientState, arguments: Request) -> Reply:
         pattern = arguments[0] if arguments else b"*"
         if len(pattern) > NAME_BYTES_MAX:
@@ -100,11 +111,13 @@ def _listing(kind: SubscriptionKind) -> Run:
 
 
 def _counting(kind: SubscriptionKind) -> Run:
+    """Return the handler of PUBSUB NUMSUB or SHARDNUMSUB, whose reply alternates name and count."""
+
     async def run(client: ClientState, arguments: Request) -> Reply:
         counts: list[Reply] = []
         pace = TaskPace()
-        for text in arguments:
-            counts += (text, client.hub.count(SubscribedName(kind, text)))
+        for channel in arguments:
+            counts += (channel, client.hub.count(SubscribedName(kind, channel)))
             await pace.step()
         return counts
 
@@ -123,6 +136,7 @@ for _subscribe, _unsubscribe, _kind in (
 ):
     COMMANDS.command(_subscribe, 1, MANY, for_subscribers=True)(_subscribing(_kind))
     COMMANDS.command(_unsubscribe, 0, MANY, for_subscribers=True)(_unsubscribing(_kind))
+
 COMMANDS.command("PUBLISH", 2, is_last=True)(_publishing(SubscriptionKind.CHANNEL))
 COMMANDS.command("PUBSUB|CHANNELS", 0, 1)(_listing(SubscriptionKind.CHANNEL))
 COMMANDS.command("PUBSUB|NUMSUB", 0, MANY)(_counting(SubscriptionKind.CHANNEL))

@@ -1,7 +1,11 @@
-"""Executes commands, individually or several as one transaction.
+"""Executes Redis commands, individually or as the transaction between MULTI and EXEC.
 
-A transaction on one key is a single change of that key. One on several keys may need a snapshot,
-which is committed only if nobody has changed the keys that it has read.
+A transaction takes the cheapest of three ways that is possible:
+
+1. If all commands use the same key, they are combined into a single change of that key.
+2. If each command uses one key, the keys may be changed together without being read first.
+3. Otherwise the commands run on a snapshot of the keys. The snapshot is committed only if nobody
+   has changed the keys that were read from it; else the commands run again.
 """
 
 from collections.abc import Awaitable, Sequence
@@ -22,26 +26,35 @@ from meshlb.redis.turns import TaskPace
 TOGETHER_MAX: Final = 512
 """The most commands in a multi-key transaction that runs without reading a snapshot first.
 
-For more commands, the keys are read first, which gives other tasks their turn meanwhile.
+A longer transaction runs on a snapshot, which lets other tasks run in the meantime.
 """
 
 
 class Call(NamedTuple):
-    """A command and its arguments, all of which have been checked."""
+    """A command that a client has sent, with its arguments, whose number has been checked."""
 
     command: Command
     arguments: Request
 
 
 def may_run_now(client: ClientState, call: Call) -> bool:
-    """Return whether `run_now` can execute a command, whose client has given its password."""
+    """Return whether the connection can start `call` with `run_now`, instead of in its task.
+
+    That applies to a command without keys from a client that has logged in, unless the command has
+    to be queued for EXEC, or is one of those that are allowed before the login.
+    """
     command = call.command
-    is_alone = not (client.transaction.is_open and command.is_queued)
-    return command.run is not None and not command.no_auth and client.is_authenticated and is_alone
+    must_be_queued = client.transaction.is_open and command.is_queued
+    return (
+        command.run is not None
+        and not command.no_auth
+        and client.is_authenticated
+        and not must_be_queued
+    )
 
 
 def run_now(client: ClientState, call: Call) -> Reply | Awaitable[Reply]:
-    """Start a command; most that concern no key are complete when this returns."""
+    """Start a command without keys; return its reply, or an awaitable if it has not finished."""
     assert call.command.run is not None
     return call.command.run(client, call.arguments)
 
@@ -68,30 +81,37 @@ async def _run(client: ClientState, call: Call) -> Reply:
 
 
 async def run_together(client: ClientState, calls: Sequence[Call], watched: Watched) -> list[Reply]:
-    """Run `calls` atomically, in their order.
+    """Run the commands of a transaction atomically and in order; return their replies.
 
-    Messages are published after everything else.
+    PUBLISH and SPUBLISH are the exception: they run after all other commands have been committed.
 
     Raises:
-        StaleError: a watched key has changed; nothing was done.
-        ValuesError: nothing was done, or the outcome is unknown (the error says so).
+        StaleError: a key in `watched` has changed; nothing was done.
+        ValuesError: the cluster has not confirmed the transaction. Either nothing was done, or
+            the outcome is unknown; the error says which.
     """
     assert client.keyspace is not None
-    earlier = [call for call in calls if not call.command.is_last]
-    plans = None if watched else await _plans_of(earlier)
-    client.may_wait = False
+    atomic_calls = [call for call in calls if not call.command.is_last]
+    # Only a snapshot checks the versions of watched keys.
+    plans = None if watched else await _plans_of(atomic_calls)
+
+    client.may_wait = False  # As in Redis, commands such as BLPOP do not block in a transaction.
     try:
         replies = None if plans is None else await _carry_out(client.keyspace, plans)
         if replies is None:
-            replies = await _commit(client, earlier, watched)
+            replies = await _commit(client, atomic_calls, watched)
     finally:
         client.may_wait = True
-    done = iter(replies)
-    return [await run(client, call) if call.command.is_last else next(done) for call in calls]
+
+    # Publish now, and merge those replies with the others in the order of the requests.
+    atomic_replies = iter(replies)
+    return [
+        await run(client, call) if call.command.is_last else next(atomic_replies) for call in calls
+    ]
 
 
 async def _plans_of(calls: Sequence[Call]) -> list[CommandPlan] | None:
-    """Return the plans of `calls`, or None if one of them uses more than one key."""
+    """Return the plans of `calls`, or None if a command has no plan, or may use several keys."""
     plans: list[CommandPlan] = []
     pace = TaskPace()
     for command, arguments in calls:
@@ -101,7 +121,8 @@ async def _plans_of(calls: Sequence[Call]) -> list[CommandPlan] | None:
             plans.append(command.plan(arguments))
         except CommandError as error:
             plans.append(_failed(error))
-        if plans[-1].several is not None or len(plans[-1].keys) > 1:
+        may_need_transaction = plans[-1].several is not None
+        if may_need_transaction or len(plans[-1].keys) > 1:
             return None
         await pace.step()
     return plans
@@ -109,27 +130,32 @@ async def _plans_of(calls: Sequence[Call]) -> list[CommandPlan] | None:
 
 async def _carry_out(keyspace: Keyspace, plans: Sequence[CommandPlan]) -> list[Reply] | None:
     """Execute `plans` atomically without a snapshot; return None if they need one."""
-    if len({key for plan in plans for key, _ in plan.steps}) <= 1:
+    keys = {key for plan in plans for key, _ in plan.steps}
+    if len(keys) <= 1:
         return await keyspace.carry_out_together(plans)
     if len(plans) > TOGETHER_MAX or not all(len(plan.steps) == 1 for plan in plans):
         return None
     try:
         return await change_at_once(keyspace, plans)
     except CommandError:
-        return None
+        return None  # Nothing was changed. On a snapshot, each command gets its own reply.
 
 
 def _failed(error: CommandError) -> CommandPlan:
+    """Return a plan that changes nothing, and replies with `error`."""
     return CommandPlan([], lambda replies: failure(error))
 
 
 async def _commit(client: ClientState, calls: Sequence[Call], watched: Watched) -> list[Reply]:
-    """Execute `calls` atomically, even if they select another database."""
+    """Execute `calls` on a snapshot, and commit it; start again if another writer interferes.
+
+    If the calls include SELECT, the client's database changes only once the commit has succeeded.
+    """
     keyspace = client.keyspace
     assert keyspace is not None
 
-    async def work(copy: Keyspace) -> tuple[list[Reply], int]:
-        client.keyspace = copy
+    async def run_calls(snapshot: Keyspace) -> tuple[list[Reply], int]:
+        client.keyspace = snapshot  # Commands find their keys through the client.
         try:
             replies = await _try(client, calls)
             return replies, client.keyspace.number
@@ -137,12 +163,13 @@ async def _commit(client: ClientState, calls: Sequence[Call], watched: Watched) 
             client.keyspace = keyspace
 
     keys = await _keys_of(keyspace.number, calls)
-    replies, number = await at_once(keyspace, work, keys, watched=watched)
-    client.keyspace = keyspace.database(number)
+    replies, selected_database = await at_once(keyspace, run_calls, keys, watched=watched)
+    client.keyspace = keyspace.database(selected_database)
     return replies
 
 
 async def _try(client: ClientState, calls: Sequence[Call]) -> list[Reply]:
+    """Execute `calls` in order; as in Redis, the error of one command does not stop the others."""
     replies: list[Reply] = []
     pace = TaskPace()
     for call in calls:
@@ -155,13 +182,16 @@ async def _try(client: ClientState, calls: Sequence[Call]) -> list[Reply]:
 
 
 async def _keys_of(database: int, calls: Sequence[Call]) -> set[tuple[int, bytes]]:
-    """Return the keys that are certainly needed: it is faster to read them together."""
+    """Return the keys that `calls` certainly need, each as (database, key).
+
+    Reading them together in advance is faster than reading each one when its command runs.
+    """
     keys: set[tuple[int, bytes]] = set()
     pace = TaskPace()
     for command, arguments in calls:
         await pace.step()
         if command.plan is None:
             continue
-        with suppress(CommandError):
+        with suppress(CommandError):  # The error is reported when the command runs.
             keys.update((database, key) for key in command.plan(arguments).keys)
     return keys

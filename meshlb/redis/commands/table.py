@@ -1,8 +1,15 @@
 """The decorators with which each module declares its Redis commands.
 
-For example, `@COMMANDS.plan("SET", 2, MANY)` declares SET with two or more arguments. `command` is
-for commands without keys, `plan` for pure functions of keys (`keys.changes`), `ordered` for plans
-whose steps depend on each other (RENAME), and `task` for commands that have to await (BLPOP).
+For example, `@COMMANDS.plan("SET", 2, MANY)` declares SET with two or more arguments.
+
+Most commands on keys are implemented by a planner: a function that parses the arguments and returns
+a `CommandPlan`. That plan consists of steps, each a pure function of what one key holds (see
+`keys.changes`). There are four decorators:
+
+- `command`: a command that uses no keys, such as PING.
+- `plan`: a planner whose steps are independent of each other, as for GET and DEL.
+- `ordered`: a planner whose steps have to run in order and atomically, as for RENAME.
+- `task`: an async function, for a command that has to await something, such as BLPOP.
 """
 
 from collections.abc import Awaitable, Callable
@@ -17,102 +24,115 @@ from meshlb.redis.protocol.replies import Reply
 from meshlb.redis.protocol.resp import Request
 
 MANY: Final = 2**31
+"""The maximum number of arguments of a command that accepts any number."""
 
 Run: TypeAlias = Callable[[ClientState, Request], Reply | Awaitable[Reply]]
-"""Answers a request."""
+"""Executes a command that uses no keys; returns the reply, or an awaitable of it."""
 
 Planner: TypeAlias = Callable[[Request], CommandPlan]
-"""Returns the plan of a request; raises `CommandError` if the request is invalid."""
+"""Parses a command's arguments into its plan; raises `CommandError` if they are invalid."""
 
 Task: TypeAlias = Callable[[ClientState, Keyspace, Request], Awaitable[Reply]]
-"""Answers a request on keys that needs more than a plan; raises `CommandError`."""
+"""Executes a command on keys that a plan cannot express; raises `CommandError` if it fails."""
 
 F = TypeVar("F")
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """The properties of a command; `run`, `plan` or `task` executes it."""
+    """The properties of a Redis command. Exactly one of `run`, `plan` and `task` implements it."""
 
     arguments: range
+    """The allowed numbers of arguments, not counting the name of the command or subcommand."""
     run: Run | None = None
     plan: Planner | None = None
     task: Task | None = None
     ordered: Planner | None = None
-    """Returns the plan for use within a script, if that is not `plan`.
+    """The planner to use when a Lua script calls the command; None if scripts use `plan`.
 
-    Its steps run in order, and each may rely on those before.
+    The steps of its plan run in order, so each step may rely on the earlier ones.
     """
     no_auth: bool = False
-    """Allowed before the client has given the password, as in Redis."""
+    """Whether the command is allowed before the client has given the password, as in Redis."""
     for_subscribers: bool = False
-    """Allowed while the client has subscriptions in RESP2; see `ClientState.is_subscribed`."""
+    """Whether a RESP2 client with subscriptions may send it; see `ClientState.is_subscribed`."""
     is_queued: bool = True
-    """Waits for EXEC if the client has sent MULTI."""
+    """Whether the command is queued until EXEC if the client has sent MULTI."""
     is_last: bool = False
-    """True for PUBLISH and SPUBLISH, which run after what other clients have already sent."""
+    """Whether this is PUBLISH or SPUBLISH.
+
+    These let requests that other clients have already sent run first, because one may be a
+    SUBSCRIBE. In a transaction they run after all other commands.
+    """
 
     @property
     def needs_keys(self) -> bool:
-        """Whether only a node with shared values has the command."""
+        """Whether the command is missing on a node that offers only publish and subscribe."""
         return self.run is None
 
 
 class CommandTable(dict[str, Command]):
-    """Commands by their names in capitals; `CLIENT|ID` is the command `CLIENT ID`."""
+    """Commands by their names in capitals; `CLIENT|ID` is the command `CLIENT ID`.
+
+    Each method returns a decorator that adds a command. It takes the command's name and its minimum
+    and maximum number of arguments. Without a maximum, the command takes exactly the minimum.
+    """
 
     def command(
-        self, name: str, least: int = 0, most: int | None = None, **flags: bool
+        self, name: str, arguments_min: int = 0, arguments_max: int | None = None, **flags: bool
     ) -> Callable[[Run], Run]:
-        """Declare a function that answers `name`; `flags` are those of `Command`."""
-        return self._declaring("run", name, least, most, **flags)
+        """Declare a command that uses no keys; `flags` are boolean fields of `Command`."""
+        return self._declaring("run", name, arguments_min, arguments_max, **flags)
 
     def plan(
-        self, name: str, least: int = 0, most: int | None = None
+        self, name: str, arguments_min: int = 0, arguments_max: int | None = None
     ) -> Callable[[Planner], Planner]:
-        """Declare the planner of `name`."""
-        return self._declaring("plan", name, least, most)
+        """Declare a command whose planner returns steps that are independent of each other."""
+        return self._declaring("plan", name, arguments_min, arguments_max)
 
     def task(
         self,
         name: str,
-        least: int = 0,
-        most: int | None = None,
+        arguments_min: int = 0,
+        arguments_max: int | None = None,
         *,
         is_queued: bool = True,
         ordered: Planner | None = None,
     ) -> Callable[[Task], Task]:
-        """Declare an async function that answers `name`; `ordered` is its planner in scripts."""
-        return self._declaring("task", name, least, most, is_queued=is_queued, ordered=ordered)
+        """Declare a command that an async function executes; scripts use the planner `ordered`."""
+        return self._declaring(
+            "task", name, arguments_min, arguments_max, is_queued=is_queued, ordered=ordered
+        )
 
     def ordered(
-        self, name: str, least: int = 0, most: int | None = None
+        self, name: str, arguments_min: int = 0, arguments_max: int | None = None
     ) -> Callable[[Planner], Planner]:
-        """Declare the planner of `name`, whose steps run in order and atomically."""
+        """Declare a command whose planner returns steps that must run in order and atomically."""
 
-        def add(planner: Planner) -> Planner:
-            async def run(arguments: Request, copy: Keyspace) -> Reply:
-                return await copy.carry_out_at_once(planner(arguments))
+        def register(planner: Planner) -> Planner:
+            async def run_in_transaction(arguments: Request, snapshot: Keyspace) -> Reply:
+                return await snapshot.carry_out_at_once(planner(arguments))
 
             def plan(arguments: Request) -> CommandPlan:
-                found = planner(arguments)
-                if len(found.steps) == 1:
-                    return found
-                return on_several(found.keys, partial(run, arguments))
+                direct_plan = planner(arguments)
+                if len(direct_plan.steps) == 1:  # A single step is atomic without a transaction.
+                    return direct_plan
+                return on_several(direct_plan.keys, partial(run_in_transaction, arguments))
 
-            self._declaring("plan", name, least, most, ordered=planner)(plan)
+            # A script is atomic as a whole, so it can use the unwrapped planner.
+            self._declaring("plan", name, arguments_min, arguments_max, ordered=planner)(plan)
             return planner
 
-        return add
+        return register
 
     def _declaring(
-        self, part: str, name: str, least: int, most: int | None, **others: Any
+        self, part: str, name: str, least: int, most: int | None, **fields: Any
     ) -> Callable[[F], F]:
         """Return a decorator that stores its function in the `Command` field named `part`."""
 
-        def add(work: F) -> F:
-            others[part] = work
-            self[name] = Command(range(least, (most or least) + 1), **others)
-            return work
+        def register(function: F) -> F:
+            fields[part] = function
+            self[name] = Command(range(least, (most or least) + 1), **fields)
+            return function
 
-        return add
+        return register

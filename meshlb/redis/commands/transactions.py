@@ -1,4 +1,8 @@
-"""MULTI, EXEC, DISCARD, WATCH and UNWATCH; `running` makes transactions atomic."""
+"""The commands of Redis transactions: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
+
+Commands with `is_queued=False` run immediately even after MULTI. The module `running` executes the
+queued commands atomically.
+"""
 
 from typing import Final
 
@@ -27,12 +31,12 @@ async def _end(client: ClientState, keyspace: Keyspace, arguments: Request) -> R
     transaction = client.transaction
     if not transaction.is_open:
         raise CommandError("ERR EXEC without MULTI")
-    client.transaction = Transaction()
-    if transaction.is_faulty:
+    client.transaction = Transaction()  # EXEC ends the transaction and all watches, also on errors.
+    if transaction.is_faulty:  # A command was refused instead of being queued.
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     try:
         return await run_together(client, transaction.calls, transaction.watched)
-    except StaleError:
+    except StaleError:  # A watched key has changed, which Redis reports with a null array.
         return NO_ARRAY
 
 
@@ -50,10 +54,11 @@ async def _watch(client: ClientState, keyspace: Keyspace, arguments: Request) ->
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     watched = client.transaction.watched
     for key in arguments:
-        if (place := (keyspace.number, key)) not in watched:
+        database_and_key = (keyspace.number, key)
+        if database_and_key not in watched:  # A key that is watched again keeps its first version.
             if len(watched) >= WATCHED_MAX:
                 raise CommandError(f"ERR a client can watch at most {WATCHED_MAX:,} keys")
-            watched[place] = await keyspace.version_of(key)
+            watched[database_and_key] = await keyspace.version_of(key)
     return OK
 
 

@@ -1,8 +1,9 @@
 """Commands that combine several sets or sorted sets, such as SINTER and ZUNIONSTORE.
 
-Small ones are read completely. For an intersection or a difference, only those elements of a large
-one are read that are in the small ones: to find which of fifty friends are among a hundred thousand
-users costs as much as reading fifty.
+A small key has all its elements in one value, and is read completely. A large key keeps them in
+separate values (parts), which are loaded on demand. For an intersection or a difference, only those
+elements of a large key are read that can affect the result. So finding which of fifty friends are
+among a hundred thousand users costs as much as reading fifty elements.
 """
 
 import math
@@ -31,23 +32,24 @@ from meshlb.redis.protocol.resp import Request
 COMMANDS: Final = CommandTable()
 
 _ROUNDS: Final = 3
-"""How often a key is read until everything necessary is known.
+"""The number of rounds of reads after which all necessary elements are known.
 
-Most keys are read once. If all keys are large, the second round reads the smallest one, and the
-third looks up its elements in the others.
+Most keys are read in the first round. If all keys are large, that round only learns their sizes,
+the second reads the smallest key, and the third looks up its elements in the others.
 """
 
 _Found: TypeAlias = dict[bytes, Any]
-"""Elements, with their scores if they have any."""
+"""The elements of a key, each with its score; the members of a plain set have None instead."""
 
 _Algebra: TypeAlias = Callable[[Sequence[_Found]], _Found]
+"""Combines the elements of several keys: their union, intersection or difference."""
 
 
 def _union(sources: Sequence[_Found]) -> _Found:
-    together: _Found = {}
+    union: _Found = {}
     for source in sources:
-        together.update(source)
-    return together
+        union.update(source)
+    return union
 
 
 def _intersection(sources: Sequence[_Found]) -> _Found:
@@ -64,47 +66,66 @@ _ALGEBRAS: Final = {"UNION": _union, "INTER": _intersection, "DIFF": _difference
 
 
 class _Reading:
-    """Reads the necessary elements of several keys."""
+    """Reads those elements of a command's source keys that its set operation needs.
 
-    def __init__(self, keys: Sequence[bytes], algebra: _Algebra, kinds: tuple[type, ...]) -> None:
+    What is needed of a large key depends on the other keys, so reading may take several rounds.
+    Each round has one step (a `KeyEdit` that changes nothing) for each key that is still unread.
+    """
+
+    def __init__(
+        self, keys: Sequence[bytes], set_operation: _Algebra, kinds: tuple[type, ...]
+    ) -> None:
         self._keys = keys
-        self._algebra = algebra
+        self._algebra = set_operation
         self._kinds = kinds
         self._found: dict[bytes, _Found | int] = dict.fromkeys(keys, 0)
-        """The elements of each key, or their number while some are still to be read."""
+        """The elements of each key once they have been read.
+
+        Until then it is the key's number of elements, or 0 if even that is not known yet.
+        """
 
     def steps(self) -> list[KeyEdit]:
         """Return a step for each key of which elements are still to be read."""
         return [KeyEdit(key, partial(self._read, key)) for key in self._found if self._lacks(key)]
 
     def steps_in_order(self) -> list[KeyEdit]:
-        """Return the steps of all rounds, for callers that need the complete list in advance."""
+        """Return the steps of all rounds, for a caller that needs the complete list in advance.
 
-        def again(key: bytes) -> KeyEdit:
-            def read(document: Document | None, now_ms: int) -> KeyOutcome:
-                lacks = self._lacks(key)
-                return self._read(key, document, now_ms) if lacks else KeyOutcome(document, None)
+        A step of a later round does nothing if its key has been read by then.
+        """
 
-            return KeyEdit(key, read)
+        def step_of_later_round(key: bytes) -> KeyEdit:
+            def read_if_unread(document: Document | None, now_ms: int) -> KeyOutcome:
+                if self._lacks(key):
+                    return self._read(key, document, now_ms)
+                return KeyOutcome(document, None)
 
-        return [*self.steps(), *[again(key) for _ in range(1, _ROUNDS) for key in self._found]]
+            return KeyEdit(key, read_if_unread)
+
+        return [
+            *self.steps(),
+            *[step_of_later_round(key) for _ in range(1, _ROUNDS) for key in self._found],
+        ]
 
     def result(self) -> list[_Found]:
-        """Return the elements of each key."""
-        return [found for key in self._keys if isinstance(found := self._found[key], dict)]
+        """Return the elements that were read of each key, in the order of the command's keys."""
+        return [entry for key in self._keys if isinstance(entry := self._found[key], dict)]
 
     def _lacks(self, key: bytes) -> bool:
         return isinstance(self._found[key], int)
 
     def _read(self, key: bytes, document: Document | None, now_ms: int) -> KeyOutcome:
+        """Read the necessary elements of `key`, or only its size if they are not known yet."""
         content = None if document is None else document.content
         if content is None:
             self._found[key] = {}
             return KeyOutcome(document, None)
         if not isinstance(content, self._kinds) or not isinstance(content, Members | Scores):
             raise CommandError(WRONG_TYPE)
+
         self._found[key] = len(content)
-        if content.division is None or self._needs_all(key):
+        is_small = content.division is None
+        if is_small or self._needs_all(key):
             content.load()
             self._found[key] = dict(content)
         elif (names := self._possible(key)) is not None:
@@ -115,78 +136,93 @@ class _Reading:
     def _needs_all(self, key: bytes) -> bool:
         """Return whether all elements of a large key are needed."""
         if self._algebra is not _intersection:
+            # A union needs every key completely, and a difference needs its first key.
             return self._algebra is _union or key == self._keys[0]
-        sizes = [found for found in self._found.values() if isinstance(found, int)]
+        # An intersection needs one complete key. If no key is small, that is the smallest one.
+        sizes = [entry for entry in self._found.values() if isinstance(entry, int)]
         are_all_large = len(sizes) == len(self._found) and all(sizes)
         return are_all_large and self._found[key] == min(sizes)
 
     def _possible(self, key: bytes) -> _Found | None:
         """Return the candidates to look up in a large key; None if no other key limits them yet."""
-        others = self._keys if self._algebra is _intersection else self._keys[:1]
-        read = [found for other in others if isinstance(found := self._found[other], dict)]
-        return min(read, key=len) if read else None
+        # An intersection is a subset of every key; a difference is a subset of the first key.
+        limiting_keys = self._keys if self._algebra is _intersection else self._keys[:1]
+        supersets = [
+            entry
+            for limiting_key in limiting_keys
+            if isinstance(entry := self._found[limiting_key], dict)
+        ]
+        return min(supersets, key=len) if supersets else None
 
 
 # Parsing of arguments ----------------------------------------------------------------------
 
 
 class _Asked(NamedTuple):
-    """The sources of a command, and a function that combines them."""
+    """A parsed command: the reader of its source keys, and a function that combines them.
+
+    That function may be called once the reader's steps have run.
+    """
 
     reading: _Reading
     combined: Callable[[], _Found]
 
 
 _Parser: TypeAlias = Callable[[Request], tuple[_Asked, Callable[[_Found], Reply]]]
-"""Parses the arguments of a command, and returns a function that makes the reply."""
+"""Parses a command's arguments into its query, and a function from the result to the reply."""
 
 
-def _sets(keys: Request, algebra: _Algebra) -> _Asked:
-    reading = _Reading(keys, algebra, (Members,))
-    return _Asked(reading, lambda: algebra(reading.result()))
+def _sets(keys: Request, set_operation: _Algebra) -> _Asked:
+    reader = _Reading(keys, set_operation, (Members,))
+    return _Asked(reader, lambda: set_operation(reader.result()))
 
 
-def _answering(name: str, least: int, parse: _Parser) -> None:
-    """Declare a command that changes nothing."""
+def _answering(name: str, arguments_min: int, parse: _Parser) -> None:
+    """Declare a command that returns the combined elements, or their number, without storing them.
 
-    def plan(arguments: Request) -> CommandPlan:
-        (reading, combined), answer = parse(arguments)
-        steps = reading.steps_in_order()
-        return CommandPlan(steps, lambda replies: answer(combined()), takes_all=True)
+    For a client, the command reads round by round until nothing is missing. A Lua script needs a
+    plan with all steps in advance.
+    """
 
-    @COMMANDS.task(name, least, MANY, ordered=plan)
+    def plan_for_script(arguments: Request) -> CommandPlan:
+        (reader, combine), make_reply = parse(arguments)
+        steps = reader.steps_in_order()
+        return CommandPlan(steps, lambda replies: make_reply(combine()), takes_all=True)
+
+    @COMMANDS.task(name, arguments_min, MANY, ordered=plan_for_script)
     async def run(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-        (reading, combined), answer = parse(arguments)
-        while steps := reading.steps():
+        (reader, combine), make_reply = parse(arguments)
+        while steps := reader.steps():
             for reply in await keyspace.change_all(steps):
                 if isinstance(reply, ErrorReply):
                     return reply
-        return answer(combined())
+        return make_reply(combine())
 
 
 # Sets --------------------------------------------------------------------------------------
 
 
-def _declare_sets(operation: str, algebra: _Algebra) -> None:
-    _answering(operation, 1, lambda arguments: (_sets(arguments, algebra), SetReply))
+def _declare_sets(command_name: str, set_operation: _Algebra) -> None:
+    """Declare a command on sets, such as SINTER, and its STORE form."""
+    _answering(command_name, 1, lambda arguments: (_sets(arguments, set_operation), SetReply))
 
-    @COMMANDS.ordered(f"{operation}STORE", 2, MANY)
+    @COMMANDS.ordered(f"{command_name}STORE", 2, MANY)
     def store(arguments: Request) -> CommandPlan:
         target, *keys = arguments
-        reading, combined = _sets(keys, algebra)
-        steps = reading.steps_in_order()
-        event = f"{operation.lower()}store"
-        return storing(steps, target, lambda: Members(dict.fromkeys(combined())), event)
+        reader, combine = _sets(keys, set_operation)
+        steps = reader.steps_in_order()
+        event = f"{command_name.lower()}store"
+        return storing(steps, target, lambda: Members(dict.fromkeys(combine())), event)
 
 
 def _with_number(arguments: Request, command: str) -> tuple[Request, Request]:
-    """Return the keys, whose number is the first argument, and the arguments after them."""
-    number, *rest = arguments
-    if (count := integer(number)) < 1:
+    """Parse `numkeys key [key ...]`; return the keys, and the arguments after them."""
+    numkeys, *keys_and_options = arguments
+    if (count := integer(numkeys)) < 1:
         raise CommandError(f"ERR at least 1 input key is needed for '{command}' command")
-    if count > len(rest):
+    if count > len(keys_and_options):
         raise CommandError(SYNTAX)
-    return rest[:count], rest[count:]
+    return keys_and_options[:count], keys_and_options[count:]
 
 
 def _check_number(arguments: Request) -> None:
@@ -197,17 +233,23 @@ def _check_number(arguments: Request) -> None:
 
 
 def _counting(
-    ask: Callable[[Request], _Asked], check: Callable[[Request], None] = lambda arguments: None
+    make_query: Callable[[Request], _Asked],
+    check_numkeys: Callable[[Request], None] = lambda arguments: None,
 ) -> _Parser:
+    """Return the parser of SINTERCARD or ZINTERCARD.
+
+    `check_numkeys` runs first, for a command that has other error texts than ZINTERCARD.
+    """
+
     def parse(arguments: Request) -> tuple[_Asked, Callable[[_Found], Reply]]:
-        check(arguments)
-        keys, words = _with_number(arguments, "zintercard")
-        limit = 0
-        if words:
-            if len(words) != 2 or words[0].upper() != b"LIMIT":
+        check_numkeys(arguments)
+        keys, options = _with_number(arguments, "zintercard")
+        limit = 0  # As in Redis, 0 means no limit.
+        if options:
+            if len(options) != 2 or options[0].upper() != b"LIMIT":
                 raise CommandError(SYNTAX)
-            limit = integer(words[1], "ERR LIMIT can't be negative", least=0)
-        return ask(keys), lambda found: min(len(found), limit or len(found))
+            limit = integer(options[1], "ERR LIMIT can't be negative", least=0)
+        return make_query(keys), lambda result: min(len(result), limit or len(result))
 
     return parse
 
@@ -222,7 +264,7 @@ for _operation, _algebra in _ALGEBRAS.items():
 
 
 def _number(value: float) -> float:
-    """Return a number, or 0 for NaN: in Redis, infinity minus infinity is 0."""
+    """Return `value`, or 0 for NaN: in Redis, infinity minus infinity is 0."""
     return 0.0 if math.isnan(value) else value
 
 
@@ -234,78 +276,93 @@ _AGGREGATES: Final[Mapping[bytes, Callable[[float, float], float]]] = {
 
 
 class _Scoring(NamedTuple):
-    """How to compute the score of an element that several keys have."""
+    """The options WEIGHTS and AGGREGATE: a factor for each key, and how scores are merged."""
 
     weights: Sequence[float]
     aggregate: Callable[[float, float], float] = _AGGREGATES[b"SUM"]
 
-    def of(self, sources: Sequence[_Found], algebra: _Algebra) -> _Found:
+    def of(self, sources: Sequence[_Found], set_operation: _Algebra) -> _Found:
         """Combine `sources`, and compute the scores; the members of a set have the score 1."""
         weighted = [
-            {name: _number(weight * (1.0 if own is None else own)) for name, own in found.items()}
-            for found, weight in zip(sources, self.weights, strict=True)
+            {
+                name: _number(weight * (1.0 if source_score is None else source_score))
+                for name, source_score in elements.items()
+            }
+            for elements, weight in zip(sources, self.weights, strict=True)
         ]
-        combined = algebra(weighted)
-        if algebra is _difference:
+        combined = set_operation(weighted)
+        if set_operation is _difference:  # Each remaining element is only in the first key.
             return combined
+
         scores: dict[bytes, float] = {}
         for source in sorted(weighted, key=len):
             for name in source.keys() & combined.keys():
-                own = source[name]
-                scores[name] = self.aggregate(scores[name], own) if name in scores else own
+                source_score = source[name]
+                scores[name] = (
+                    self.aggregate(scores[name], source_score) if name in scores else source_score
+                )
         return scores
 
 
-def _scored(keys: Request, algebra: _Algebra, scoring: _Scoring | None = None) -> _Asked:
-    reading = _Reading(keys, algebra, (Members, Scores))
+def _scored(keys: Request, set_operation: _Algebra, scoring: _Scoring | None = None) -> _Asked:
+    """Return a query on sorted sets; as in Redis, plain sets are accepted as sources, too."""
+    reader = _Reading(keys, set_operation, (Members, Scores))
     scoring = scoring or _Scoring([1.0] * len(keys))
-    return _Asked(reading, lambda: scoring.of(reading.result(), algebra))
+    return _Asked(reader, lambda: scoring.of(reader.result(), set_operation))
 
 
 def _sorted_sets(
-    arguments: Request, algebra: _Algebra, command: str, *, may_list: bool
+    arguments: Request, set_operation: _Algebra, command: str, *, may_list: bool
 ) -> tuple[_Asked, bool]:
-    """Parse the sources, and whether the reply includes scores."""
-    keys, words = _with_number(arguments, command)
+    """Parse `numkeys`, the keys and the options of ZUNION and similar commands.
+
+    Returns the query, and whether WITHSCORES was given. `may_list` allows that option, which the
+    STORE forms do not have.
+    """
+    keys, options = _with_number(arguments, command)
     weights = [1.0] * len(keys)
     aggregate = _AGGREGATES[b"SUM"]
-    is_with_scores = False
-    while words:
-        match [words[0].upper(), *words[1:]]:
-            case [b"WITHSCORES", *words] if may_list:
-                is_with_scores = True
-            case [b"WEIGHTS", *rest] if algebra is not _difference and len(rest) >= len(keys):
-                texts, words = rest[: len(keys)], rest[len(keys) :]
-                weights = [score(text, "ERR weight value is not a float") for text in texts]
-            case [b"AGGREGATE", how, *words] if (
-                algebra is not _difference and how.upper() in _AGGREGATES
+    with_scores = False
+    while options:
+        match [options[0].upper(), *options[1:]]:
+            case [b"WITHSCORES", *options] if may_list:
+                with_scores = True
+            case [b"WEIGHTS", *tail] if set_operation is not _difference and len(tail) >= len(keys):
+                weight_texts = tail[: len(keys)]
+                options = tail[len(keys) :]
+                weights = [score(text, "ERR weight value is not a float") for text in weight_texts]
+            case [b"AGGREGATE", aggregate_name, *options] if (
+                set_operation is not _difference and aggregate_name.upper() in _AGGREGATES
             ):
-                aggregate = _AGGREGATES[how.upper()]
+                aggregate = _AGGREGATES[aggregate_name.upper()]
             case _:
                 raise CommandError(SYNTAX)
-    return _scored(keys, algebra, _Scoring(weights, aggregate)), is_with_scores
+    return _scored(keys, set_operation, _Scoring(weights, aggregate)), with_scores
 
 
-def _declare_sorted_sets(operation: str, algebra: _Algebra) -> None:
-    command = operation.lower()
+def _declare_sorted_sets(command_name: str, set_operation: _Algebra) -> None:
+    """Declare a command on sorted sets, such as ZINTER, and its STORE form."""
+    lowercase_name = command_name.lower()
 
     def parse(arguments: Request) -> tuple[_Asked, Callable[[_Found], Reply]]:
-        asked, is_with_scores = _sorted_sets(arguments, algebra, command, may_list=True)
+        query, with_scores = _sorted_sets(arguments, set_operation, lowercase_name, may_list=True)
 
-        def answer(found: _Found) -> Reply:
-            items = sorted(found.items(), key=lambda item: (item[1], item[0]))
-            return MapReply(items) if is_with_scores else [name for name, _ in items]
+        def make_reply(result: _Found) -> Reply:
+            items = sorted(result.items(), key=lambda item: (item[1], item[0]))  # Score, then name.
+            return MapReply(items) if with_scores else [name for name, _ in items]
 
-        return asked, answer
+        return query, make_reply
 
-    _answering(operation, 2, parse)
+    _answering(command_name, 2, parse)
 
-    @COMMANDS.ordered(f"{operation}STORE", 3, MANY)
+    @COMMANDS.ordered(f"{command_name}STORE", 3, MANY)
     def store(arguments: Request) -> CommandPlan:
-        target, *rest = arguments
-        (reading, combined), _ = _sorted_sets(rest, algebra, f"{command}store", may_list=False)
-        steps = reading.steps_in_order()
-        return storing(steps, target, lambda: Scores(combined()), f"{command}store")
+        target, *source_arguments = arguments
+        (reader, combine), _ = _sorted_sets(
+            source_arguments, set_operation, f"{lowercase_name}store", may_list=False
+        )
+        steps = reader.steps_in_order()
+        return storing(steps, target, lambda: Scores(combine()), f"{lowercase_name}store")
 
 
 _answering("ZINTERCARD", 2, _counting(lambda keys: _scored(keys, _intersection)))

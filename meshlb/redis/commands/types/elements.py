@@ -1,6 +1,12 @@
-"""Code that commands on hashes, sets and sorted sets share: removal, random draws and scans.
+"""Code that commands on hashes, sets and sorted sets share: reads, removal, random draws and scans.
 
-An *element* is a field or a member. A *planner* turns a request into a `CommandPlan`.
+"Element" covers both the fields of a hash and the members of a set. Most functions here return a
+planner, which parses a command's arguments into a `CommandPlan` (see `keys.changes`). Their
+parameter `empty` is an empty collection of the right type, which stands in for a missing key.
+
+A large key keeps most of its elements in separate values, called parts, by the elements' hashes. An
+element has to be loaded before it is used: either in advance (`preload`), or by the command itself
+(`ON_DEMAND`). If a part is not in memory yet, the command is aborted and run again.
 """
 
 import random
@@ -28,19 +34,19 @@ from meshlb.redis.protocol.replies import MapReply, Reply
 from meshlb.redis.protocol.resp import Request
 
 PATTERN_BYTES_MAX: Final = 4 * 1024
-"""Size of a pattern for names.
+"""The longest glob pattern for the names of keys or elements.
 
-A key has at most 479 bytes, and the names in a hash are rarely longer. To compile a pattern of 100
-kB takes seconds, in which no client is served.
+A key has at most 479 bytes, and the names in a hash are rarely longer. Compiling a pattern of 100
+kB would take seconds, in which no client is served.
 """
 
 DRAWN_MAX: Final = 65_536
 """The most elements that a negative count may request, as in `SRANDMEMBER key -5`."""
 
 ELEMENTS_PER_DRAW: Final = 32
-"""If a draw asks for more than one in this many elements, all are loaded.
+"""If a draw asks for more than one in this many of a key's elements, the whole key is loaded.
 
-To draw one element from a part takes as long as to load this many.
+Drawing one element from a part takes as long as loading this many elements.
 """
 
 CURSOR_MAX: Final = 2**64 - 1
@@ -51,55 +57,62 @@ _CURSOR_DIGITS_MAX: Final = len(str(CURSOR_MAX))
 C = TypeVar("C", Fields, Members, Scores)
 
 
-def asking(empty: C, answer: Callable[..., Reply]) -> Planner:
-    """Return a planner for a read of the whole key, such as HGETALL; a missing key is `empty`."""
+def asking(empty: C, make_reply: Callable[..., Reply]) -> Planner:
+    """Return a planner that replies from the whole content of a key, as for HGETALL."""
 
     def plan(arguments: Request) -> CommandPlan:
         (key,) = arguments
-        return read_plan(key, empty, answer)
+        return read_plan(key, empty, make_reply)
 
     return plan
 
 
-def asking_about(empty: C, answer: Callable[..., Reply]) -> Planner:
-    """Return a planner for a read of only the named elements, such as `HMGET key a b`."""
+def asking_about(empty: C, make_reply: Callable[..., Reply]) -> Planner:
+    """Return a planner for a read of only the named elements, such as `HMGET key a b`.
+
+    `make_reply` gets the key's content and the names. The size of a key is known without loading
+    any element, so this also suits commands such as HLEN.
+    """
 
     def plan(arguments: Request) -> CommandPlan:
         key, *names = arguments
-        return read_plan(key, empty, lambda elements: answer(elements, *names), names)
+        return read_plan(key, empty, lambda elements: make_reply(elements, *names), names)
 
     return plan
 
 
 def removing(kind: type[C], event: str) -> Planner:
-    """Return the planner of a command that removes elements, and replies how many existed."""
+    """Return the planner of a command that removes elements, and replies how many existed.
+
+    `event` is the name of its keyspace notification.
+    """
 
     def plan(arguments: Request) -> CommandPlan:
-        key, *gone = arguments
+        key, *names = arguments
 
         def remove(elements: C) -> tuple[bool, Reply]:
-            count = remove_all(elements, gone)
+            count = remove_all(elements, names)
             return count > 0, count
 
-        return write_plan(key, kind, remove, event, preload=gone)
+        return write_plan(key, kind, remove, event, preload=names)
 
     return plan
 
 
-def remove_all(elements: C, gone: Iterable[bytes]) -> int:
-    """Remove elements; return how many of them existed."""
-    before = len(elements)
-    for each in gone:
-        if each in elements:
-            del elements[each]
-    return before - len(elements)
+def remove_all(elements: C, names: Iterable[bytes]) -> int:
+    """Remove the named elements, which have to be loaded; return how many of them existed."""
+    size_before = len(elements)
+    for name in names:
+        if name in elements:
+            del elements[name]
+    return size_before - len(elements)
 
 
 class Draw:
     """Draws `count` different random elements, or `-count` that may repeat if it is negative."""
 
     def __init__(self, count: int) -> None:
-        """Raises a `CommandError` if too many are requested."""
+        """Raise a `CommandError` if too many elements are requested."""
         if count < -DRAWN_MAX:
             raise CommandError(
                 f"ERR value is out of range: at most {DRAWN_MAX:,} elements can be drawn"
@@ -110,8 +123,8 @@ class Draw:
     def restart(self) -> None:
         """Choose a new random seed.
 
-        Until then `of` repeats its choice, so that it can be retried after missing parts are
-        loaded.
+        With the same seed, `of` picks the same elements again. So a command that is run again after
+        missing parts were loaded does not ask for yet other parts.
         """
         self._seed = random.getrandbits(64)
 
@@ -120,39 +133,44 @@ class Draw:
         count = self._count
         if not elements:
             return []
-        chance = random.Random(self._seed)  # no secret
-        if elements.division is None or abs(count) * ELEMENTS_PER_DRAW > len(elements):
+
+        rng = random.Random(self._seed)  # The choice need not be cryptographically secure.
+        is_small = elements.division is None
+        if is_small or abs(count) * ELEMENTS_PER_DRAW > len(elements):
             elements.load()
             if count < 0:
-                return chance.choices([*elements], k=-count)
-            return chance.sample([*elements], min(count, len(elements)))
+                return rng.choices([*elements], k=-count)
+            return rng.sample([*elements], min(count, len(elements)))
+
+        # A few elements of a large key are drawn one by one, which loads only some parts.
         if count < 0:
-            return [elements.drawn(chance) for _ in range(-count)]
-        found: dict[bytes, None] = {}
-        while len(found) < count:
-            found[elements.drawn(chance)] = None
-        return [*found]
+            return [elements.drawn(rng) for _ in range(-count)]
+        distinct: dict[bytes, None] = {}  # An ordered set.
+        while len(distinct) < count:
+            distinct[elements.drawn(rng)] = None
+        return [*distinct]
 
 
-def drawing(empty: C, with_values: bytes | None = None) -> Planner:
-    """Return the planner of SRANDMEMBER and similar commands.
+def drawing(empty: C, values_option: bytes | None = None) -> Planner:
+    """Return the planner of SRANDMEMBER, HRANDFIELD or ZRANDMEMBER: `key [count [option]]`.
 
-    `with_values` is the option that requests the values of the elements, too.
+    `values_option` is the option that requests the elements' values too, such as WITHSCORES.
     """
 
     def plan(arguments: Request) -> CommandPlan:
         key, *options = arguments
         draw = Draw(integer(options[0]) if options else 1)
-        if len(options) > 1 and options[1].upper() != with_values:
+        if len(options) > 1 and options[1].upper() != values_option:
             raise CommandError(SYNTAX)
 
         def answer(elements: C) -> Reply:
-            found = draw.of(elements)
-            reply: Reply = found if options else next(iter(found), None)
+            names = draw.of(elements)
+            # Without a count, the reply is a single element instead of an array.
+            reply: Reply = names if options else next(iter(names), None)
             if len(options) > 1:
-                elements.load(found)
-                reply = MapReply((name, elements[name]) for name in found)
-            draw.restart()  # The plan may be used again for the same request.
+                elements.load(names)
+                reply = MapReply((name, elements[name]) for name in names)
+            draw.restart()  # The plan may be cached, and the next request needs a new choice.
             return reply
 
         return read_plan(key, empty, answer, preload=ON_DEMAND)
@@ -166,6 +184,7 @@ class ScanOptions(NamedTuple):
     cursor: int
     pattern: bytes = b"*"
     limit: int = 10
+    """The option COUNT: about how many names to examine in one call."""
     type_name: str | None = None
 
 
@@ -182,48 +201,51 @@ def matcher_of(pattern: bytes) -> Callable[[bytes], object]:
 
 def scan_options(arguments: Request, *, has_type: bool = False) -> ScanOptions:
     """Parse a cursor and the options after it; `has_type` allows TYPE, which only SCAN has."""
-    cursor, *words = arguments
+    cursor, *unparsed = arguments
     is_number = cursor.isdigit() and len(cursor) <= _CURSOR_DIGITS_MAX
     if not is_number or int(cursor) > CURSOR_MAX:
         raise CommandError("ERR invalid cursor")
-    found = ScanOptions(int(cursor))
-    while words:
-        match [words[0].upper(), *words[1:]]:
-            case [b"MATCH", pattern, *words]:
-                found = found._replace(pattern=pattern)
-            case [b"COUNT", number, *words]:
-                found = found._replace(limit=integer(number))
-                if found.limit < 1:
+    options = ScanOptions(int(cursor))
+    while unparsed:
+        match [unparsed[0].upper(), *unparsed[1:]]:
+            case [b"MATCH", pattern, *unparsed]:
+                options = options._replace(pattern=pattern)
+            case [b"COUNT", number, *unparsed]:
+                options = options._replace(limit=integer(number))
+                if options.limit < 1:
                     raise CommandError(SYNTAX)
-            case [b"TYPE", name, *words] if has_type:
-                found = found._replace(type_name=name.decode(errors="replace").lower())
+            case [b"TYPE", name, *unparsed] if has_type:
+                options = options._replace(type_name=name.decode(errors="replace").lower())
             case _:
                 raise CommandError(SYNTAX)
-    return found
+    return options
 
 
-def scanning(empty: C, listed: Callable[[dict[bytes, Any]], Sequence[Reply]]) -> Planner:
-    """Return the planner of HSCAN and similar commands, which read a key part by part.
+def scanning(empty: C, flatten: Callable[[dict[bytes, Any]], Sequence[Reply]]) -> Planner:
+    """Return the planner of HSCAN, SSCAN or ZSCAN, which read a key part by part.
 
-    `listed` returns the reply's items for some elements. A cursor is an element's hash, so it is
-    valid at every node, and however the parts change.
+    `flatten` turns the matching elements into the flat list of the reply. A cursor is an element's
+    hash, so it is valid at every node, and stays valid however the parts change.
     """
 
     def plan(arguments: Request) -> CommandPlan:
-        key, *rest = arguments
-        cursor, pattern, count, _ = scan_options(rest)
+        key, *scan_arguments = arguments
+        cursor, pattern, count, _ = scan_options(scan_arguments)
         matches = matcher_of(pattern)
 
         def scan(elements: C) -> Reply:
-            place = cursor
-            found: dict[bytes, Any] = {}
+            next_hash = cursor
+            scanned: dict[bytes, Any] = {}
             for _ in range(PARTS_AT_ONCE_MAX):
-                if place >= PLACES or len(found) >= count:
+                is_at_end = next_hash >= PLACES  # No hash is that high.
+                if is_at_end or len(scanned) >= count:
                     break
-                more, place = elements.near(place)
-                found.update(more)
-            matching = {name: found[name] for name in found if matches(name)}
-            return [b"%d" % (place if place < PLACES else 0), listed(matching)]
+                part_elements, next_hash = elements.near(
+                    next_hash
+                )  # Reads up to the end of one part.
+                scanned.update(part_elements)
+            matching = {name: scanned[name] for name in scanned if matches(name)}
+            return [b"%d" % (next_hash if next_hash < PLACES else 0), flatten(matching)]
 
         return read_plan(key, empty, scan, preload=ON_DEMAND)
 
@@ -233,15 +255,21 @@ def scanning(empty: C, listed: Callable[[dict[bytes, Any]], Sequence[Reply]]) ->
 def storing(
     steps: Sequence[KeyEdit],
     target: bytes,
-    content: Callable[[], Members | Scores | Items],
+    make_content: Callable[[], Members | Scores | Items],
     event: str,
 ) -> CommandPlan:
-    """Return a plan that runs `steps`, and then replaces the value of `target` with `content`."""
+    """Return the plan of a command that stores its result in a key, such as SINTERSTORE.
 
-    def put(document: Document | None, now_ms: int) -> KeyOutcome:
-        new = content()
-        if not new:
+    The plan runs `steps`, and then replaces the value of `target` with what `make_content` returns.
+    An empty result deletes `target`. The reply is the size of the result.
+    """
+
+    def write_target(document: Document | None, now_ms: int) -> KeyOutcome:
+        result = make_content()
+        if not result:
             return KeyOutcome(None, 0, () if document is None else ("del",))
-        return KeyOutcome(Document(new), len(new), (event,))
+        return KeyOutcome(Document(result), len(result), (event,))
 
-    return CommandPlan([*steps, KeyEdit(target, put)], lambda replies: replies[-1], takes_all=True)
+    return CommandPlan(
+        [*steps, KeyEdit(target, write_target)], lambda replies: replies[-1], takes_all=True
+    )

@@ -1,4 +1,10 @@
-"""Commands on hashes, such as HSET and HGETALL; `keys.changes` explains their plans."""
+"""Commands on hashes, such as HSET and HGETALL.
+
+Each command has a planner, which parses the arguments and returns a plan (see `keys.changes`). For
+a write, the planner gives `write_plan` a function that changes the fields in place, and returns
+(whether it has changed anything, the reply). The string after it is the keyspace event, and
+`preload` names the fields that have to be loaded if the hash is large.
+"""
 
 from collections.abc import Callable
 from typing import Final
@@ -15,40 +21,43 @@ from meshlb.redis.protocol.resp import Request
 COMMANDS: Final = CommandTable()
 
 _NONE: Final = Fields()
+"""The empty hash, which stands in for a missing key."""
 
 
 # Changing ----------------------------------------------------------------------------------
 
 
-def _setting(command: str, done: Callable[[int], Reply]) -> Planner:
+def _setting(command: str, make_reply: Callable[[int], Reply]) -> Planner:
+    """Return the planner of HSET or HMSET; `make_reply` gets the number of new fields."""
+
     def plan(arguments: Request) -> CommandPlan:
         key, *pairs = arguments
         if len(pairs) % 2:
             raise CommandError(f"ERR wrong number of arguments for '{command}' command")
-        new = dict(zip(pairs[::2], pairs[1::2], strict=True))
+        new_fields = dict(zip(pairs[::2], pairs[1::2], strict=True))
 
         def change(fields: Fields) -> tuple[bool, Reply]:
-            before = len(fields)
-            fields.update(new)
-            return True, done(len(fields) - before)
+            size_before = len(fields)
+            fields.update(new_fields)
+            return True, make_reply(len(fields) - size_before)
 
-        return write_plan(key, Fields, change, "hset", preload=new)
+        return write_plan(key, Fields, change, "hset", preload=new_fields)
 
     return plan
 
 
-COMMANDS.plan("HSET", 3, MANY)(_setting("hset", lambda added: added))
-COMMANDS.plan("HMSET", 3, MANY)(_setting("hmset", lambda added: OK))
+COMMANDS.plan("HSET", 3, MANY)(_setting("hset", lambda added_count: added_count))
+COMMANDS.plan("HMSET", 3, MANY)(_setting("hmset", lambda added_count: OK))
 
 
 @COMMANDS.plan("HSETNX", 3)
 def _set_if_absent(arguments: Request) -> CommandPlan:
-    key, field, text = arguments
+    key, field, value = arguments
 
     def change(fields: Fields) -> tuple[bool, Reply]:
         if field in fields:
             return False, 0
-        fields[field] = text
+        fields[field] = value
         return True, 1
 
     return write_plan(key, Fields, change, "hset", preload=[field])
@@ -60,10 +69,10 @@ COMMANDS.plan("HDEL", 2, MANY)(removing(Fields, "hdel"))
 @COMMANDS.plan("HINCRBY", 3)
 def _add(arguments: Request) -> CommandPlan:
     key, field, amount = arguments
-    more = integer(amount)
+    increment = integer(amount)
 
     def change(fields: Fields) -> tuple[bool, Reply]:
-        total = added(fields.get(field), more, "ERR hash value is not an integer")
+        total = added(fields.get(field), increment, "ERR hash value is not an integer")
         fields[field] = b"%d" % total
         return True, total
 
@@ -73,13 +82,13 @@ def _add(arguments: Request) -> CommandPlan:
 @COMMANDS.plan("HINCRBYFLOAT", 3)
 def _add_fraction(arguments: Request) -> CommandPlan:
     key, field, amount = arguments
-    more = decimal(amount)
-    if not more.is_finite():
+    increment = decimal(amount)
+    if not increment.is_finite():
         raise CommandError("ERR value is NaN or Infinity")
 
     def change(fields: Fields) -> tuple[bool, Reply]:
-        present = decimal(fields.get(field, b"0"), "ERR hash value is not a float")
-        text = fields[field] = summed(present, more)
+        old_value = decimal(fields.get(field, b"0"), "ERR hash value is not a float")
+        text = fields[field] = summed(old_value, increment)
         return True, text
 
     return write_plan(key, Fields, change, "hincrbyfloat", preload=[field])

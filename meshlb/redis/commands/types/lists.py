@@ -1,10 +1,14 @@
 """Commands on lists, such as LPUSH and BLPOP.
 
-Each is registered with its name and its least and greatest number of arguments:
+Each is registered with its name, and its minimum and maximum number of arguments:
 
-- `COMMANDS.plan`: the function returns a pure change of one key; see `keys.changes`.
-- `COMMANDS.ordered`: it returns changes of several keys, which run in order and atomically.
+- `COMMANDS.plan`: the function returns a plan, a pure change of one key; see `keys.changes`.
+- `COMMANDS.ordered`: its plan changes several keys, in order and atomically.
 - `COMMANDS.task`: it is async, because the command may block.
+
+`write_plan` takes a function that changes the items in place, and returns (whether it has changed
+anything, the reply). The strings after it are keyspace events. `preload=ON_DEMAND` says that the
+command does not need the whole list.
 """
 
 from typing import Final, NamedTuple
@@ -42,16 +46,19 @@ from meshlb.redis.transactions.atomic import at_once
 COMMANDS: Final = CommandTable()
 
 _EMPTY: Final = Items()
+"""The empty list, which stands in for a missing key."""
 
 
 class _End(NamedTuple):
     """One of the two ends of a list."""
 
     letter: str
+    """The first letter of the keyspace events at this end, such as `lpush` and `rpop`."""
     is_left: bool
 
 
-_LEFT, _RIGHT = _End("l", is_left=True), _End("r", is_left=False)
+_LEFT = _End("l", is_left=True)
+_RIGHT = _End("r", is_left=False)
 
 
 def _parse_end(word: bytes) -> _End:
@@ -63,17 +70,17 @@ def _parse_end(word: bytes) -> _End:
     raise CommandError(SYNTAX)
 
 
-# The ends ----------------------------------------------------------------------------------
+# Pushing, popping and moving ---------------------------------------------------------------
 
 
 def _push_planner(end: _End, *, may_create: bool) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
-        key, *new = arguments
+        key, *new_items = arguments
 
         def push(items: Items) -> tuple[bool, Reply]:
             if not items and not may_create:
                 return False, 0
-            items.add(new, is_left=end.is_left)
+            items.add(new_items, is_left=end.is_left)
             return True, len(items)
 
         return write_plan(key, Items, push, f"{end.letter}push", preload=ON_DEMAND)
@@ -87,10 +94,11 @@ def _pop_planner(end: _End) -> Planner:
         count = integer(options[0], NOT_POSITIVE, least=0) if options else 1
 
         def pop(items: Items) -> tuple[bool, Reply]:
+            # With a count, the reply is an array, and a missing key gives the null array.
             if not items:
                 return False, NO_ARRAY if options else None
-            taken = items.pop(count, is_left=end.is_left)
-            return bool(taken), taken if options else taken[0]
+            popped = items.pop(count, is_left=end.is_left)
+            return bool(popped), popped if options else popped[0]
 
         return write_plan(key, Items, pop, f"{end.letter}pop", preload=ON_DEMAND)
 
@@ -107,33 +115,34 @@ COMMANDS.plan("RPOP", 1, 2)(_pop_planner(_RIGHT))
 
 @COMMANDS.ordered("LMOVE", 4)
 def _move(arguments: Request) -> CommandPlan:
-    source, target, from_, to = arguments
-    start = _parse_end(from_)
-    end = _parse_end(to)
+    source, target, source_side, target_side = arguments
+    source_end = _parse_end(source_side)
+    target_end = _parse_end(target_side)
+    # The popped item, if any, on its way from `pop_source` to `push_target`.
     moved: list[bytes] = []
 
     def rotate(items: Items) -> tuple[bool, Reply]:
-        moved[:] = items.pop(1, is_left=start.is_left)
-        items.add(moved, is_left=end.is_left)
+        moved[:] = items.pop(1, is_left=source_end.is_left)
+        items.add(moved, is_left=target_end.is_left)
         return bool(moved), moved[0] if moved else None
 
-    def pop(items: Items) -> tuple[bool, Reply]:
-        moved[:] = items.pop(1, is_left=start.is_left)
+    def pop_source(items: Items) -> tuple[bool, Reply]:
+        moved[:] = items.pop(1, is_left=source_end.is_left)
         return bool(moved), None
 
-    def put(document: Document | None, now_ms: int) -> KeyOutcome:
+    def push_target(document: Document | None, now_ms: int) -> KeyOutcome:
         if not moved:
             return KeyOutcome(document, None)
         items = content_of(document, Items)
         items = Items() if items is None else items
-        items.add(moved, is_left=end.is_left)
-        return KeyOutcome(with_content(document, items), moved[0], (f"{end.letter}push",))
+        items.add(moved, is_left=target_end.is_left)
+        return KeyOutcome(with_content(document, items), moved[0], (f"{target_end.letter}push",))
 
     if source == target:
-        events = f"{start.letter}pop", f"{end.letter}push"
+        events = f"{source_end.letter}pop", f"{target_end.letter}push"
         return write_plan(source, Items, rotate, *events, preload=ON_DEMAND)
-    taking = write_plan(source, Items, pop, f"{start.letter}pop", preload=ON_DEMAND)
-    return CommandPlan([*taking.steps, KeyEdit(target, put)], lambda replies: replies[-1])
+    pop_plan = write_plan(source, Items, pop_source, f"{source_end.letter}pop", preload=ON_DEMAND)
+    return CommandPlan([*pop_plan.steps, KeyEdit(target, push_target)], lambda replies: replies[-1])
 
 
 COMMANDS.ordered("RPOPLPUSH", 2)(lambda arguments: _move([*arguments, b"RIGHT", b"LEFT"]))
@@ -145,8 +154,9 @@ COMMANDS.ordered("LMPOP", 3, MANY)(lambda arguments: popping_first(arguments, _P
 
 
 def _putting_back(end: _End) -> PutBack:
+    """Return a function that plans how to undo a pop from `end`, restoring the items' order."""
     push = _push_planner(end, may_create=True)
-    return lambda key, taken: push([key, *reversed(taken)])
+    return lambda key, popped: push([key, *reversed(popped)])
 
 
 _PUT_BACK: Final = {b"LEFT": _putting_back(_LEFT), b"RIGHT": _putting_back(_RIGHT)}
@@ -157,24 +167,30 @@ COMMANDS.task("BRPOP", 2, MANY)(blocking_pop(_pop_planner(_RIGHT), _PUT_BACK[b"R
 
 @COMMANDS.task("BLMOVE", 5)
 async def _wait_and_move(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-    *request, timeout = arguments
-    source, target, from_, to = request
+    *lmove_arguments, timeout = arguments
+    source, target, source_side, target_side = lmove_arguments
 
-    async def give_back(moved: Reply) -> None:
-        async def move_back(copy: Keyspace) -> None:
-            index = b"0" if _parse_end(to).is_left else b"-1"
-            if await copy.carry_out(_item([target, index])) == moved:  # Nobody else has taken it.
-                await copy.carry_out_at_once(_move([target, source, to, from_]))
+    async def undo_move(moved: Reply) -> None:
+        """Undo the move for a client that has left, if the item is still where it was put."""
 
-        await at_once(keyspace, move_back)
+        async def move_back(snapshot: Keyspace) -> None:
+            index = b"0" if _parse_end(target_side).is_left else b"-1"
+            if await snapshot.carry_out(_item([target, index])) == moved:
+                await snapshot.carry_out_at_once(_move([target, source, target_side, source_side]))
 
-    call = Call(COMMANDS["LMOVE"], request)
+        await at_once(keyspace, move_back)  # One transaction, so that the check still holds.
 
-    async def take_from(key: bytes) -> Reply:
+    call = Call(COMMANDS["LMOVE"], lmove_arguments)
+
+    async def try_move(key: bytes) -> Reply:
+        # Reading the length raises WRONGTYPE for a source of another type, which tells a blocked
+        # client to keep waiting. LMOVE would return that as its reply.
         has_items = await keyspace.carry_out(_length([key]))
         return await run(client, call) if has_items else None
 
-    return await until_done(client, keyspace, call, request[:1], timeout, give_back, take_from)
+    return await until_done(
+        client, keyspace, call, lmove_arguments[:1], timeout, undo_move, try_move
+    )
 
 
 @COMMANDS.task("BRPOPLPUSH", 3)
@@ -202,8 +218,9 @@ def _item(arguments: Request) -> CommandPlan:
     def answer(items: Items) -> Reply:
         if not items:
             return None
-        index = integer(index_text)
-        index += len(items) if index < 0 else 0
+        index = integer(index_text)  # As in Redis, the index is not checked for a missing key.
+        if index < 0:
+            index += len(items)
         found = items.between(index, index + 1) if index >= 0 else []
         return found[0] if found else None
 
@@ -211,7 +228,10 @@ def _item(arguments: Request) -> CommandPlan:
 
 
 def _slice_bounds(items: Items, start: int, end: int) -> tuple[int, int]:
-    """Return the range of the items from `start` to `end`; negative numbers count from the end."""
+    """Convert Redis' inclusive indexes to the start and stop of a Python slice.
+
+    Negative indexes count from the end of the list.
+    """
     first = max(0, start + len(items)) if start < 0 else start
     last = end + len(items) if end < 0 else end
     return first, min(len(items), last + 1)
@@ -219,37 +239,39 @@ def _slice_bounds(items: Items, start: int, end: int) -> tuple[int, int]:
 
 @COMMANDS.plan("LRANGE", 3)
 def _range(arguments: Request) -> CommandPlan:
-    key, *ends = arguments
-    start, end = map(integer, ends)
+    key, *index_texts = arguments
+    start, end = map(integer, index_texts)
     return read_plan(key, _EMPTY, lambda items: items.between(*_slice_bounds(items, start, end)))
 
 
 @COMMANDS.plan("LPOS", 2, MANY)
 def _find(arguments: Request) -> CommandPlan:
-    key, wanted, *words = arguments
+    key, wanted, *options = arguments
     rank = 1
     count = None
     max_length = 0
-    while words:
-        match [words[0].upper(), *words[1:]]:
-            case [b"RANK", number, *words]:
+    while options:
+        match [options[0].upper(), *options[1:]]:
+            case [b"RANK", number, *options]:
                 rank = integer(number)
                 if not rank:
                     raise CommandError(
                         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the"
                         " second ... or use negative to start from the end of the list"
                     )
-            case [b"COUNT", number, *words]:
+            case [b"COUNT", number, *options]:
                 count = integer(number, "ERR COUNT can't be negative", least=0)
-            case [b"MAXLEN", number, *words]:
+            case [b"MAXLEN", number, *options]:
                 max_length = integer(number, "ERR MAXLEN can't be negative", least=0)
             case _:
                 raise CommandError(SYNTAX)
 
-    def answer(present: Items) -> Reply:
-        items = [*present]
+    def answer(stored_list: Items) -> Reply:
+        items = [*stored_list]
         indexes = range(len(items)) if rank > 0 else range(len(items) - 1, -1, -1)
-        found = [at for at in indexes[: max_length or None] if items[at] == wanted][abs(rank) - 1 :]
+        # For both MAXLEN and COUNT, 0 means no limit.
+        matches = [index for index in indexes[: max_length or None] if items[index] == wanted]
+        found = matches[abs(rank) - 1 :]  # RANK says which match is the first to be returned.
         if count is None:
             return found[0] if found else None
         return found[: count or None]
@@ -262,7 +284,7 @@ def _find(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("LSET", 3)
 def _set(arguments: Request) -> CommandPlan:
-    key, index_text, new = arguments
+    key, index_text, new_item = arguments
 
     def change(items: Items) -> tuple[bool, Reply]:
         if not items:
@@ -270,7 +292,7 @@ def _set(arguments: Request) -> CommandPlan:
         index = integer(index_text)
         if not -len(items) <= index < len(items):
             raise CommandError("ERR index out of range")
-        items[index % len(items)] = new
+        items[index % len(items)] = new_item
         return True, OK
 
     return write_plan(key, Items, change, "lset", preload=ON_DEMAND)
@@ -278,28 +300,29 @@ def _set(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("LTRIM", 3)
 def _trim(arguments: Request) -> CommandPlan:
-    key, *ends = arguments
-    start, end = map(integer, ends)
+    key, *index_texts = arguments
+    start, end = map(integer, index_texts)
 
     def change(items: Items) -> tuple[bool, Reply]:
-        before = len(items)
+        length_before = len(items)
         items.trim(*_slice_bounds(items, start, end))
-        return len(items) < before, OK
+        return len(items) < length_before, OK
 
     return write_plan(key, Items, change, "ltrim", preload=ON_DEMAND)
 
 
 @COMMANDS.plan("LREM", 3)
 def _remove(arguments: Request) -> CommandPlan:
-    key, number, unwanted = arguments
-    count = integer(number)
+    key, count_text, unwanted = arguments
+    count = integer(count_text)
 
-    def change(present: Items) -> tuple[bool, Reply]:
-        items = [*present]
-        indexes = [at for at, item in enumerate(items) if item == unwanted]
+    def change(stored_list: Items) -> tuple[bool, Reply]:
+        items = [*stored_list]
+        indexes = [index for index, item in enumerate(items) if item == unwanted]
+        # A negative count removes the last matches, a positive one the first, and 0 all.
         removed = {*(indexes[count:] if count < 0 else indexes[: count or None])}
         if removed:
-            present.replace(item for at, item in enumerate(items) if at not in removed)
+            stored_list.replace(item for index, item in enumerate(items) if index not in removed)
         return bool(removed), len(removed)
 
     return write_plan(key, Items, change, "lrem")
@@ -307,17 +330,18 @@ def _remove(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("LINSERT", 4)
 def _insert(arguments: Request) -> CommandPlan:
-    key, where, pivot, new = arguments
+    key, where, pivot, new_item = arguments
     if where.upper() not in (b"BEFORE", b"AFTER"):
         raise CommandError(SYNTAX)
     is_after = where.upper() == b"AFTER"
 
-    def change(present: Items) -> tuple[bool, Reply]:
-        items = [*present]
+    def change(stored_list: Items) -> tuple[bool, Reply]:
+        items = [*stored_list]
         if pivot not in items:
+            # Redis replies -1 if the pivot is missing, and 0 if the key is.
             return False, -1 if items else 0
-        items.insert(items.index(pivot) + is_after, new)
-        present.replace(items)
+        items.insert(items.index(pivot) + (1 if is_after else 0), new_item)
+        stored_list.replace(items)
         return True, len(items)
 
     return write_plan(key, Items, change, "linsert")

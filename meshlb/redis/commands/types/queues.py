@@ -1,4 +1,9 @@
-"""Pops that lists and sorted sets share: from several keys (LMPOP), and blocking (BZPOPMIN)."""
+"""Pop commands that lists and sorted sets share, as used by job queues.
+
+They pop from the first non-empty one of several keys (LMPOP, ZMPOP), or block until there is
+something to pop (BLPOP, BZPOPMIN). Each function takes the planners of the plain pop for its type,
+and builds on them. `commands.blocking` does the waiting.
+"""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -18,54 +23,59 @@ _NO_KEYS: Final = "ERR numkeys should be greater than 0"
 _NO_COUNT: Final = "ERR count should be greater than 0"
 
 
-def popping_first(arguments: Request, pops: Mapping[bytes, Planner]) -> CommandPlan:
-    """Return a plan that pops from the first of several keys that has something.
+def popping_first(arguments: Request, pop_planners: Mapping[bytes, Planner]) -> CommandPlan:
+    """Return the plan of LMPOP or ZMPOP, which pops from the first key that is not empty.
 
     Args:
-        arguments: the number of keys, the keys, one of the words in `pops`, and perhaps a count.
-        pops: planners that pop from one key; their arguments are the key and the count.
+        arguments: `numkeys key [key ...] direction [COUNT count]`.
+        pop_planners: for each direction, such as `LEFT` or `MIN`, the planner that pops from one
+            key. Its arguments are the key and the count.
     """
-    number, *rest = arguments
-    count_keys = integer(number, _NO_KEYS)
-    if count_keys < 1:
+    numkeys, *keys_and_options = arguments
+    key_count = integer(numkeys, _NO_KEYS)
+    if key_count < 1:
         raise CommandError(_NO_KEYS)
-    keys, options = rest[:count_keys], rest[count_keys:]
+    keys, options = keys_and_options[:key_count], keys_and_options[key_count:]
     if len(options) not in (1, 3) or (len(options) == 3 and options[1].upper() != b"COUNT"):
         raise CommandError(SYNTAX)
-    if (pop := pops.get(options[0].upper())) is None:
+    if (pop := pop_planners.get(options[0].upper())) is None:
         raise CommandError(SYNTAX)
     count = options[2] if len(options) == 3 else b"1"
     if integer(count, _NO_COUNT) < 1:
         raise CommandError(_NO_COUNT)
-    found: dict[bytes, Reply] = {}
 
-    def taking(key: bytes) -> KeyEdit:
+    # The key that a step has popped from, with that step's reply; it has at most one entry.
+    popped_by_key: dict[bytes, Reply] = {}
+
+    def step_for(key: bytes) -> KeyEdit:
         ((_, change),) = pop([key, count]).steps
 
-        def take_unless_found(document: Document | None, now_ms: int) -> KeyOutcome:
-            found.pop(key, None)
-            if found:
+        def pop_unless_done(document: Document | None, now_ms: int) -> KeyOutcome:
+            popped_by_key.pop(key, None)  # A step may run again, so forget its earlier result.
+            if popped_by_key:
                 return KeyOutcome(document, None)
             outcome = change(document, now_ms)
-            if outcome.document is not document:
-                found[key] = outcome.reply
+            has_popped = outcome.document is not document
+            if has_popped:
+                popped_by_key[key] = outcome.reply
             return outcome
 
-        return KeyEdit(key, take_unless_found)
+        return KeyEdit(key, pop_unless_done)
 
     def reply(replies: Sequence[Reply]) -> Reply:
-        for key, taken in found.items():
-            return [key, [[*pair] for pair in taken] if isinstance(taken, MapReply) else taken]
+        for key, popped in popped_by_key.items():
+            # ZMPOP nests each member with its score even in RESP2, where a `MapReply` is flat.
+            return [key, [[*pair] for pair in popped] if isinstance(popped, MapReply) else popped]
         return NO_ARRAY
 
-    return CommandPlan([taking(key) for key in dict.fromkeys(keys)], reply)
+    return CommandPlan([step_for(key) for key in dict.fromkeys(keys)], reply)
 
 
 # Waiting -----------------------------------------------------------------------------------
 
 
 def _parse_timeout_s(text: bytes) -> float:
-    """Parse a timeout in seconds; 0 means none."""
+    """Parse a timeout in seconds; 0 means to wait for ever."""
     error = "ERR timeout is not a float or out of range"
     seconds = decimal(text, error)
     if not seconds.is_finite() or seconds * 1_000 > INTEGER_MAX:
@@ -80,40 +90,47 @@ PutBack: TypeAlias = Callable[[bytes, Sequence[Any]], CommandPlan]
 
 
 def _giving_back(keyspace: Keyspace, put_back: PutBack) -> GiveBack:
-    async def give_back(reply: Reply) -> None:
-        assert isinstance(reply, list)
-        key, *taken = reply
-        await keyspace.carry_out(put_back(key, taken))
+    """Return a function that undoes a blocking pop, given its reply `[key, *popped]`."""
 
-    return give_back
+    async def undo_pop(reply: Reply) -> None:
+        assert isinstance(reply, list)
+        key, *popped = reply
+        await keyspace.carry_out(put_back(key, popped))
+
+    return undo_pop
 
 
 def blocking_pop(pop: Planner, put_back: PutBack) -> Task:
-    """Return a command that waits until `pop` takes something from one of its keys."""
+    """Return the handler of a command such as BLPOP or BZPOPMIN: `key [key ...] timeout`.
 
-    async def take(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+    `pop` plans the non-blocking pop from one key. `put_back` undoes it if the client has left.
+    """
+
+    async def handle(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
         *keys, timeout = arguments
         timeout_s = _parse_timeout_s(timeout)
 
-        async def take_from(key: bytes) -> Reply:
-            taken = await keyspace.carry_out(pop([key]))
-            if taken is None or taken == []:
+        async def pop_from(key: bytes) -> Reply:
+            popped = await keyspace.carry_out(pop([key]))
+            if popped is None or popped == []:  # The replies of LPOP and ZPOPMIN for a missing key.
                 return None
-            return [key, *(taken if isinstance(taken, list) else [taken])]
+            # A list yields one item, and a sorted set yields [member, score].
+            return [key, *(popped if isinstance(popped, list) else [popped])]
 
         async def attempt(has_waited: bool) -> Reply:
             if has_waited:
-                return await find_in(keys, take_from)
+                return await find_in(keys, pop_from)
+            # In the first attempt, a key of the wrong type is an error instead of being skipped.
             for key in keys:
-                if (found := await take_from(key)) is not None:
-                    return found
+                if (reply := await pop_from(key)) is not None:
+                    return reply
             return None
 
-        give_back = _giving_back(keyspace, put_back)
-        found = await until_found(client, keyspace, keys, attempt, timeout_s, give_back)
-        return NO_ARRAY if found is None else found
+        undo_pop = _giving_back(keyspace, put_back)
+        reply = await until_found(client, keyspace, keys, attempt, timeout_s, undo_pop)
+        return NO_ARRAY if reply is None else reply
 
-    return take
+    return handle
 
 
 async def until_done(
@@ -122,43 +139,53 @@ async def until_done(
     call: Call,
     keys: Request,
     timeout: bytes,
-    give_back: GiveBack,
-    take_from: Callable[[bytes], Awaitable[Reply]],
+    undo_pop: GiveBack,
+    pop_from: Callable[[bytes], Awaitable[Reply]],
 ) -> Reply:
     """Retry the non-blocking `call`, such as LMOVE, until it pops from `keys` or times out.
 
-    `take_from` does the same for a single key, and raises an error if that has another type.
+    Args:
+        timeout: the command's argument, in seconds.
+        undo_pop: undoes the pop if the client has left.
+        pop_from: does the same as `call` for a single key, and raises an error if that key has
+            the wrong type. It replaces `call` once the client has blocked.
     """
 
     async def attempt(has_waited: bool) -> Reply:
         if has_waited:
-            return await find_in(keys, take_from)
+            return await find_in(keys, pop_from)
         reply = await run(client, call)
         return None if reply is NO_ARRAY else reply
 
-    found = await until_found(client, keyspace, keys, attempt, _parse_timeout_s(timeout), give_back)
-    return NO_ARRAY if found is None and client.may_wait else found
+    final_reply = await until_found(
+        client, keyspace, keys, attempt, _parse_timeout_s(timeout), undo_pop
+    )
+    # A timeout gives the null array. In a transaction, which cannot block, it is a plain null.
+    return NO_ARRAY if final_reply is None and client.may_wait else final_reply
 
 
 def blocking_pop_of_first(command: Command, put_back: Mapping[bytes, PutBack]) -> Task:
-    """Return the blocking form of `command`, which has to be made with `popping_first`.
+    """Return the handler of BLMPOP or BZMPOP; `command` is LMPOP or ZMPOP.
 
     `put_back` maps each direction, such as `LEFT` or `MIN`, to the function that undoes the pop.
     """
 
-    async def take(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-        timeout, *request = arguments
+    async def handle(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
+        timeout, *pop_arguments = arguments
         assert command.ordered is not None
-        keys = [key for key, _ in command.ordered(request).steps]
-        options = request[1 + integer(request[0]) :]  # `keys` has a repeated key only once.
-        word = options[0].upper()
-        give_back = _giving_back(keyspace, lambda key, taken: put_back[word](key, taken[0]))
+        # Planning the non-blocking command validates the arguments, and yields the distinct keys.
+        keys = [key for key, _ in command.ordered(pop_arguments).steps]
+        # Skip `numkeys` arguments, not `len(keys)`: the client may have repeated a key.
+        options = pop_arguments[1 + integer(pop_arguments[0]) :]
+        direction = options[0].upper()
+        # The reply is `[key, [elements]]`, so the elements are nested one level deeper than usual.
+        undo_pop = _giving_back(keyspace, lambda key, popped: put_back[direction](key, popped[0]))
 
-        async def take_from(key: bytes) -> Reply:
+        async def pop_from(key: bytes) -> Reply:
             assert command.plan is not None
             return await keyspace.carry_out(command.plan([b"1", key, *options]))
 
-        call = Call(command, request)
-        return await until_done(client, keyspace, call, keys, timeout, give_back, take_from)
+        call = Call(command, pop_arguments)
+        return await until_done(client, keyspace, call, keys, timeout, undo_pop, pop_from)
 
-    return take
+    return handle

@@ -1,4 +1,10 @@
-"""Commands on sets, such as SADD and SMEMBERS; `keys.changes` explains their plans."""
+"""Commands on sets, such as SADD and SMEMBERS.
+
+Each command has a planner, which parses the arguments and returns a plan (see `keys.changes`). For
+a write, the planner gives `write_plan` a function that changes the members in place, and returns
+(whether it has changed anything, the reply). The string after it is the keyspace event, and
+`preload` names the members that have to be loaded if the set is large.
+"""
 
 from typing import Final
 
@@ -29,19 +35,20 @@ from meshlb.redis.protocol.resp import Request
 COMMANDS: Final = CommandTable()
 
 _NONE: Final = Members()
+"""The empty set, which stands in for a missing key."""
 
 
 @COMMANDS.plan("SADD", 2, MANY)
 def _add(arguments: Request) -> CommandPlan:
-    key, *new = arguments
+    key, *new_members = arguments
 
     def change(members: Members) -> tuple[bool, Reply]:
-        before = len(members)
-        members.update(dict.fromkeys(new))
-        more = len(members) - before
-        return more > 0, more
+        size_before = len(members)
+        members.update(dict.fromkeys(new_members))
+        added_count = len(members) - size_before
+        return added_count > 0, added_count
 
-    return write_plan(key, Members, change, "sadd", preload=new)
+    return write_plan(key, Members, change, "sadd", preload=new_members)
 
 
 COMMANDS.plan("SREM", 2, MANY)(removing(Members, "srem"))
@@ -54,48 +61,52 @@ def _pop(arguments: Request) -> CommandPlan:
     draw = Draw(count)
 
     def change(members: Members) -> tuple[bool, Reply]:
-        found = draw.of(members)
-        members.load(found)
-        is_changed = remove_all(members, found) > 0
-        if options:
-            return is_changed, SetReply(found)
-        return is_changed, found[0] if found else None
+        popped = draw.of(members)
+        members.load(popped)
+        is_changed = remove_all(members, popped) > 0
+        if options:  # With a count, the reply is a set even if it has only one member.
+            return is_changed, SetReply(popped)
+        return is_changed, popped[0] if popped else None
 
     return write_plan(key, Members, change, "spop", preload=ON_DEMAND)
 
 
 @COMMANDS.ordered("SMOVE", 3)
 def _move(arguments: Request) -> CommandPlan:
+    """Plan SMOVE in three steps: read the source, add to the target, remove from the source."""
     source, target, member = arguments
-    has_members = [False]
+    # The first step records its findings in these one-element lists, for the second step.
+    source_exists = [False]
     is_member = [False]
 
-    def look(members: Members) -> Reply:
-        has_members[0], is_member[0] = len(members) > 0, member in members
+    def read_source(members: Members) -> Reply:
+        source_exists[0] = len(members) > 0
+        is_member[0] = member in members
         return int(is_member[0])
 
-    def put(document: Document | None, now_ms: int) -> KeyOutcome:
-        if has_members[0]:
-            content_of(document, Members)  # Raises WRONGTYPE, even without the member.
+    def add_to_target(document: Document | None, now_ms: int) -> KeyOutcome:
+        if source_exists[0]:
+            # This raises WRONGTYPE for a target of another type, even if there is nothing to move.
+            content_of(document, Members)
         if not is_member[0]:
             return KeyOutcome(document, 0)
-        ((_, add),) = _add([target, member]).steps
+        ((_, add),) = _add([target, member]).steps  # Reuse the only step of SADD.
         return add(document, now_ms)._replace(reply=1)
 
-    looking_at_source = read_plan(source, _NONE, look, [member]).steps
+    read_steps = read_plan(source, _NONE, read_source, [member]).steps
     if source == target:
-        return CommandPlan(looking_at_source)
-    removing_it = removing(Members, "srem")([source, member]).steps
+        return CommandPlan(read_steps)
+    remove_steps = removing(Members, "srem")([source, member]).steps
     return CommandPlan(
-        [*looking_at_source, KeyEdit(target, put), *removing_it], lambda replies: replies[0]
+        [*read_steps, KeyEdit(target, add_to_target), *remove_steps], lambda replies: replies[0]
     )
 
 
 COMMANDS.plan("SMEMBERS", 1)(asking(_NONE, SetReply))
 COMMANDS.plan("SCARD", 1)(asking_about(_NONE, len))
-COMMANDS.plan("SISMEMBER", 2)(asking_about(_NONE, lambda members, each: int(each in members)))
+COMMANDS.plan("SISMEMBER", 2)(asking_about(_NONE, lambda members, name: int(name in members)))
 COMMANDS.plan("SMISMEMBER", 2, MANY)(
-    asking_about(_NONE, lambda members, *asked: [int(each in members) for each in asked])
+    asking_about(_NONE, lambda members, *names: [int(name in members) for name in names])
 )
 
 

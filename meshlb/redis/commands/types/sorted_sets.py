@@ -1,9 +1,15 @@
-"""Commands on sorted sets, such as ZADD and ZRANGE; `keys.changes` explains their plans.
+"""Commands on sorted sets, such as ZADD and ZRANGE.
 
-A *planner* parses a command's arguments and returns its plan. Functions such as `_popping` and
-`_ranging` make the planners of similar commands. An `Item` is (score, member), and its *rank* is
-its index in ascending order. For `ZRANGEBYSCORE key (1 5`, the `_Finder` `_by_score` parses the
-bounds into a `_Part`. That later finds the ranks in the set, and `_at` returns their items.
+Each command has a planner, which parses the arguments and returns a plan (see `keys.changes`). For
+a write, the planner gives `write_plan` a function that changes the set in place, and returns
+(whether it has changed anything, the reply). The string after it is the keyspace event. `preload`
+names the members that have to be loaded if the set is large; `ON_DEMAND` leaves that to the
+function.
+
+An `Item` is (score, member), and its rank is its index in ascending order. A range is handled in
+two stages, because the arguments are parsed before the set is read. For `ZRANGEBYSCORE key (1 5`,
+`_by_score` parses the bounds into a `_Part`. That function later finds the ranks in the set, and
+`_at` returns their items.
 """
 
 import math
@@ -46,28 +52,28 @@ _NONE: Final = Scores()
 
 
 class _Conditions(NamedTuple):
-    """The options of ZADD."""
+    """The flags of ZADD, of which NX, XX, GT and LT restrict which members may be written."""
 
     words: frozenset[bytes]
 
-    def allow(self, before: float | None, after: float) -> bool:
-        """Return whether a member with the score `before` may get `after`."""
+    def allow(self, before: float | None, new_score: float) -> bool:
+        """Return whether a member may get `new_score`; `before` is None for a new member."""
         if before is None:
             return b"XX" not in self.words
         return not (
             b"NX" in self.words
-            or (b"GT" in self.words and after <= before)
-            or (b"LT" in self.words and after >= before)
+            or (b"GT" in self.words and new_score <= before)
+            or (b"LT" in self.words and new_score >= before)
         )
 
 
-def _conditions(words: Sequence[bytes]) -> _Conditions:
-    found = frozenset(words)
-    if found >= {b"NX", b"XX"}:
+def _conditions(flag_words: Sequence[bytes]) -> _Conditions:
+    flags = frozenset(flag_words)
+    if flags >= {b"NX", b"XX"}:
         raise CommandError("ERR XX and NX options at the same time are not compatible")
-    if len(found & {b"GT", b"LT", b"NX"}) > 1:
+    if len(flags & {b"GT", b"LT", b"NX"}) > 1:
         raise CommandError("ERR GT, LT, and/or NX options at the same time are not compatible")
-    return _Conditions(found)
+    return _Conditions(flags)
 
 
 _WORDS_OF_ZADD: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
@@ -75,68 +81,77 @@ _WORDS_OF_ZADD: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
 
 @COMMANDS.plan("ZADD", 3, MANY)
 def _add(arguments: Request) -> CommandPlan:
-    key, *rest = arguments
-    words: list[bytes] = []
-    while rest and rest[0].upper() in _WORDS_OF_ZADD:
-        words.append(rest.pop(0).upper())
-    if not rest or len(rest) % 2:
+    key, *unparsed = arguments
+    flags: list[bytes] = []
+    while unparsed and unparsed[0].upper() in _WORDS_OF_ZADD:
+        flags.append(unparsed.pop(0).upper())
+    if not unparsed or len(unparsed) % 2:
         raise CommandError(SYNTAX)
-    conditions = _conditions(words)
-    new = [(member, score(text)) for text, member in zip(rest[::2], rest[1::2], strict=True)]
-    if b"INCR" in words:
-        if len(new) > 1:
+    conditions = _conditions(flags)
+    new_scores = [
+        (member, score(text)) for text, member in zip(unparsed[::2], unparsed[1::2], strict=True)
+    ]
+
+    if b"INCR" in flags:
+        if len(new_scores) > 1:
             raise CommandError("ERR INCR option supports a single increment-element pair")
-        return _adding(key, *new[0], conditions)
+        return _adding(key, *new_scores[0], conditions)
 
     def change(scores: Scores) -> tuple[bool, Reply]:
         count_before = len(scores)
-        changed = 0
-        for member, number in new:
-            before = scores.get(member)
-            if before != number and conditions.allow(before, number):
-                scores[member] = number
-                changed += 1
-        return changed > 0, changed if b"CH" in words else len(scores) - count_before
+        changed_count = 0
+        for member, new_score in new_scores:
+            old_score = scores.get(member)
+            if old_score != new_score and conditions.allow(old_score, new_score):
+                scores[member] = new_score
+                changed_count += 1
+        # CH makes the reply count the updated members as well as the new ones.
+        reply = changed_count if b"CH" in flags else len(scores) - count_before
+        return changed_count > 0, reply
 
-    return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in new])
+    return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in new_scores])
 
 
 def _adding(key: bytes, member: bytes, more: float, conditions: _Conditions) -> CommandPlan:
+    """Return the plan of ZINCRBY or ZADD INCR; it replies null if `conditions` forbid it."""
+
     def change(scores: Scores) -> tuple[bool, Reply]:
-        before = scores.get(member)
-        after = (before or 0.0) + more
-        if not conditions.allow(before, after):
+        old_score = scores.get(member)
+        new_score = (old_score or 0.0) + more
+        if not conditions.allow(old_score, new_score):
             return False, None
-        if math.isnan(after):
+        if math.isnan(new_score):
             raise CommandError("ERR resulting score is not a number (NaN)")
-        scores[member] = after
-        return True, after
+        scores[member] = new_score
+        return True, new_score
 
     return write_plan(key, Scores, change, "zincr", preload=[member])
 
 
 @COMMANDS.plan("ZINCRBY", 3)
 def _increase(arguments: Request) -> CommandPlan:
-    key, more, member = arguments
-    return _adding(key, member, score(more), _Conditions(frozenset()))
+    key, increment, member = arguments
+    return _adding(key, member, score(increment), _Conditions(frozenset()))
 
 
 COMMANDS.plan("ZREM", 2, MANY)(removing(Scores, "zrem"))
 
 
 def _popping(*, highest: bool) -> Planner:
+    """Return the planner of ZPOPMIN, or with `highest` of ZPOPMAX."""
+
     def plan(arguments: Request) -> CommandPlan:
         key, *options = arguments
         count = integer(options[0], NOT_POSITIVE, least=0) if options else 1
 
         def change(scores: Scores) -> tuple[bool, Reply]:
             items = scores.in_order()
-            found = _at(_ranks(items, is_reversed=highest)[:count], items)
-            is_changed = _remove(scores, found) > 0
-            reply = (
-                _with_scores(found) if options else [each for item in found for each in item[::-1]]
-            )
-            return is_changed, reply
+            popped = _at(_ranks(items, is_reversed=highest)[:count], items)
+            is_changed = _remove(scores, popped) > 0
+            if options:
+                return is_changed, _with_scores(popped)
+            # Without a count, the reply is a flat [member, score], even in RESP3.
+            return is_changed, [value for item in popped for value in item[::-1]]
 
         return write_plan(
             key, Scores, change, "zpopmax" if highest else "zpopmin", preload=ON_DEMAND
@@ -148,22 +163,26 @@ def _popping(*, highest: bool) -> Planner:
 _POPS: Final = {b"MIN": _popping(highest=False), b"MAX": _popping(highest=True)}
 
 
-def _put_back(key: bytes, taken: Sequence[Sequence[Any]]) -> CommandPlan:
-    """Return a plan that adds members with their scores, unless others have added them since."""
+def _put_back(key: bytes, popped: Sequence[Sequence[Any]]) -> CommandPlan:
+    """Return a plan that restores popped (member, score) pairs for a client that has left.
+
+    A member that another client has added again in the meantime keeps its new score.
+    """
 
     def change(scores: Scores) -> tuple[bool, Reply]:
-        missing = [(member, number) for member, number in taken if member not in scores]
-        for member, number in missing:
-            scores[member] = number
+        missing = [(member, old_score) for member, old_score in popped if member not in scores]
+        for member, old_score in missing:
+            scores[member] = old_score
         return bool(missing), len(missing)
 
-    return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in taken])
+    return write_plan(key, Scores, change, "zadd", preload=[member for member, _ in popped])
 
 
 COMMANDS.plan("ZPOPMIN", 1, 2)(_POPS[b"MIN"])
 COMMANDS.plan("ZPOPMAX", 1, 2)(_POPS[b"MAX"])
 for _name, _pop in ("BZPOPMIN", _POPS[b"MIN"]), ("BZPOPMAX", _POPS[b"MAX"]):
-    COMMANDS.task(_name, 2, MANY)(blocking_pop(_pop, lambda key, taken: _put_back(key, [taken])))
+    # These commands pop a single pair, but `_put_back` takes a list of pairs.
+    COMMANDS.task(_name, 2, MANY)(blocking_pop(_pop, lambda key, pair: _put_back(key, [pair])))
 
 
 COMMANDS.ordered("ZMPOP", 3, MANY)(lambda arguments: popping_first(arguments, _POPS))
@@ -172,7 +191,7 @@ COMMANDS.task("BZMPOP", 4, MANY)(
 )
 
 
-# Parts of the order ------------------------------------------------------------------------
+# Ranges ------------------------------------------------------------------------------------
 
 
 def _ranks(items: Sequence[Item], *, is_reversed: bool = False) -> range:
@@ -181,21 +200,21 @@ def _ranks(items: Sequence[Item], *, is_reversed: bool = False) -> range:
 
 
 def _at(ranks: range, items: Sequence[Item]) -> Sequence[Item]:
-    """Return the items with these consecutive ranks."""
+    """Return the items with these consecutive ranks, which may ascend or descend."""
     if ranks.step < 0:
         return _at(ranks[::-1], items)[::-1]
     return items[ranks.start : ranks.stop]
 
 
 def _with_scores(items: Sequence[Item]) -> MapReply:
-    return MapReply((member, number) for number, member in items)
+    return MapReply((member, member_score) for member_score, member in items)
 
 
 def _remove(scores: Scores, items: Sequence[Item]) -> int:
-    gone = [member for _, member in items]
-    scores.load(gone)
-    scores.confirm_count()
-    return remove_all(scores, gone)
+    members = [member for _, member in items]
+    scores.load(members)
+    scores.confirm_count()  # A stored count that is too low must not get the key deleted.
+    return remove_all(scores, members)
 
 
 class _Limit(NamedTuple):
@@ -203,9 +222,10 @@ class _Limit(NamedTuple):
 
     offset: int = 0
     total: int = -1
+    """How many items to select; a negative number means all."""
 
     def of(self, ranks: range) -> range:
-        """Return the ranks of the selected items."""
+        """Return the part of `ranks` that LIMIT selects; a negative offset selects nothing."""
         if self.offset < 0:
             return range(0)
         return ranks[self.offset :][: self.total if self.total >= 0 else None]
@@ -216,33 +236,34 @@ _Part: TypeAlias = Callable[[Sequence[Item]], range]
 
 
 def _by_rank(first: bytes, last: bytes, *, is_reversed: bool = False) -> _Part:
+    """Parse a range of ranks; both ends are inclusive, and negative ranks count from the end."""
     start = integer(first)
     end = integer(last)
 
-    def find(items: Sequence[Item]) -> range:
-        begin = max(0, start + len(items)) if start < 0 else start
-        stop = end + len(items) if end < 0 else end
-        return _ranks(items, is_reversed=is_reversed)[begin : max(0, stop + 1)]
+    def select_ranks(items: Sequence[Item]) -> range:
+        first_rank = max(0, start + len(items)) if start < 0 else start
+        last_rank = end + len(items) if end < 0 else end
+        return _ranks(items, is_reversed=is_reversed)[first_rank : max(0, last_rank + 1)]
 
-    return find
+    return select_ranks
 
 
 _Finder: TypeAlias = Callable[[bytes, bytes], _Part]
-"""Parses the two bounds of a range, such as `(1` and `+inf`."""
+"""Parses the two bounds of a range, such as `(1` and `+inf`, into a `_Part`."""
 
 
-def _reversed(find: _Finder) -> _Finder:
-    """Reverse a range: the higher end comes first, and so do the higher items."""
+def _reversed(parse_range: _Finder) -> _Finder:
+    """Return the REV form of a parser: it takes the high bound first, and the ranks descend."""
 
-    def find_reversed(high: bytes, low: bytes) -> _Part:
-        part = find(low, high)
-        return lambda items: part(items)[::-1]
+    def parse_reversed(high: bytes, low: bytes) -> _Part:
+        select_ranks = parse_range(low, high)
+        return lambda items: select_ranks(items)[::-1]
 
-    return find_reversed
+    return parse_reversed
 
 
 _Bound: TypeAlias = Callable[[Sequence[Item]], int]
-"""Returns how many items are below an end of a range."""
+"""One end of a range: takes all items in order, and returns how many are below that end."""
 
 
 def _between(low: _Bound, high: _Bound) -> _Part:
@@ -250,11 +271,14 @@ def _between(low: _Bound, high: _Bound) -> _Part:
 
 
 def _score_bound(text: bytes, *, is_high: bool) -> _Bound:
-    is_open = text.startswith(b"(")
-    number = score(text[is_open:], "ERR min or max is not a float", is_bound=True)
+    """Parse one end of a range of scores; a leading `(` makes it exclusive."""
+    is_exclusive = text.startswith(b"(")
+    bound_score = score(
+        text[1 if is_exclusive else 0 :], "ERR min or max is not a float", is_bound=True
+    )
     # The cut comes after equal scores for an exclusive low bound, or an inclusive high one.
-    bisect = bisect_right if is_open != is_high else bisect_left
-    return lambda items: bisect(items, number, key=itemgetter(0))
+    bisect = bisect_right if is_exclusive != is_high else bisect_left
+    return lambda items: bisect(items, bound_score, key=itemgetter(0))
 
 
 def _by_score(low: bytes, high: bytes) -> _Part:
@@ -262,11 +286,14 @@ def _by_score(low: bytes, high: bytes) -> _Part:
 
 
 def _member_bound(text: bytes, *, is_high: bool) -> _Bound:
-    if text in (b"-", b"+"):
+    """Parse one end of a BYLEX range: `[a` includes `a`, and `(a` excludes it."""
+    if text in (b"-", b"+"):  # All items are below `+`, and none is below `-`.
         return len if text == b"+" else lambda items: 0
     if text[:1] not in (b"[", b"("):
         raise CommandError("ERR min or max not valid string range item")
-    bisect = bisect_right if text.startswith(b"(") != is_high else bisect_left
+    is_exclusive = text.startswith(b"(")
+    # The cut comes after an equal member for an exclusive low bound, or an inclusive high one.
+    bisect = bisect_right if is_exclusive != is_high else bisect_left
     return lambda items: bisect(items, text[1:], key=itemgetter(1))
 
 
@@ -275,89 +302,95 @@ def _by_member(low: bytes, high: bytes) -> _Part:
 
 
 class _Options(NamedTuple):
-    """The options after the ends of a range."""
+    """The options after the bounds of a range: flags such as WITHSCORES and REV, and LIMIT."""
 
     words: frozenset[bytes] = frozenset()
     limit: _Limit | None = None
 
 
-def _options(words: Request, allowed: frozenset[bytes]) -> _Options:
-    found: set[bytes] = set()
+def _options(unparsed: Request, allowed_flags: frozenset[bytes]) -> _Options:
+    flags: set[bytes] = set()
     limit = None
-    while words:
-        match [words[0].upper(), *words[1:]]:
-            case [b"LIMIT", offset, count, *words]:
+    while unparsed:
+        match [unparsed[0].upper(), *unparsed[1:]]:
+            case [b"LIMIT", offset, count, *unparsed]:
                 limit = _Limit(integer(offset), integer(count))
-            case [word, *words] if word in allowed:
-                found.add(word)
+            case [flag, *unparsed] if flag in allowed_flags:
+                flags.add(flag)
             case _:
                 raise CommandError(SYNTAX)
-    return _Options(frozenset(found), limit)
+    return _Options(frozenset(flags), limit)
 
 
-def _listing(key: bytes, part: _Part, options: _Options) -> CommandPlan:
+def _listing(key: bytes, select_ranks: _Part, options: _Options) -> CommandPlan:
+    """Return a plan that replies with the members that the range and LIMIT select."""
     limit = options.limit or _Limit()
-    is_with_scores = b"WITHSCORES" in options.words
+    with_scores = b"WITHSCORES" in options.words
 
     def answer(scores: Scores) -> Reply:
         items = scores.in_order()
-        found = _at(limit.of(part(items)), items)
-        return _with_scores(found) if is_with_scores else [member for _, member in found]
+        selected = _at(limit.of(select_ranks(items)), items)
+        return _with_scores(selected) if with_scores else [member for _, member in selected]
 
     return read_plan(key, _NONE, answer, preload=ON_DEMAND)
 
 
 def _range_of(
-    start: bytes, end: bytes, words: Request, allowed: Iterable[bytes] = ()
+    start: bytes, end: bytes, option_words: Request, extra_flags: Iterable[bytes] = ()
 ) -> tuple[_Part, _Options]:
-    """Parse the range and the options of ZRANGE and ZRANGESTORE."""
-    options = _options(words, frozenset({b"BYSCORE", b"BYLEX", b"REV", *allowed}))
+    """Parse the range and options of ZRANGE or ZRANGESTORE; also accept `extra_flags`."""
+    options = _options(option_words, frozenset({b"BYSCORE", b"BYLEX", b"REV", *extra_flags}))
     is_reversed = b"REV" in options.words
     by_score = b"BYSCORE" in options.words
-    by_member = b"BYLEX" in options.words
-    if (by_score and by_member) or (by_member and b"WITHSCORES" in options.words):
+    by_lex = b"BYLEX" in options.words
+    if (by_score and by_lex) or (by_lex and b"WITHSCORES" in options.words):
         raise CommandError(SYNTAX)
-    if not by_score and not by_member:
+
+    if not by_score and not by_lex:
         if options.limit is not None:
             raise CommandError(
                 "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or"
                 " BYLEX"
             )
         return _by_rank(start, end, is_reversed=is_reversed), options
-    find = _by_score if by_score else _by_member
-    return (_reversed(find) if is_reversed else find)(start, end), options
+    parse_range = _by_score if by_score else _by_member
+    return (_reversed(parse_range) if is_reversed else parse_range)(start, end), options
 
 
 @COMMANDS.plan("ZRANGE", 3, MANY)
 def _range(arguments: Request) -> CommandPlan:
-    key, start, end, *words = arguments
-    return _listing(key, *_range_of(start, end, words, [b"WITHSCORES"]))
+    key, start, end, *option_words = arguments
+    return _listing(key, *_range_of(start, end, option_words, [b"WITHSCORES"]))
 
 
 @COMMANDS.ordered("ZRANGESTORE", 4, MANY)
 def _store_range(arguments: Request) -> CommandPlan:
-    target, key, start, end, *words = arguments
-    part, options = _range_of(start, end, words)
-    found: list[Item] = []
+    target, key, start, end, *option_words = arguments
+    select_ranks, options = _range_of(start, end, option_words)
+    selected: list[Item] = []  # The step that reads the source fills this for the step that stores.
 
-    def look(scores: Scores) -> Reply:
+    def read_source(scores: Scores) -> Reply:
         items = scores.in_order()
-        found[:] = _at((options.limit or _Limit()).of(part(items)), items)
+        selected[:] = _at((options.limit or _Limit()).of(select_ranks(items)), items)
         return None
 
-    steps = read_plan(key, _NONE, look, preload=ON_DEMAND).steps
-    content = partial(_scores_of, found)
-    return storing(steps, target, content, "zrangestore")
+    steps = read_plan(key, _NONE, read_source, preload=ON_DEMAND).steps
+    make_content = partial(_scores_of, selected)
+    return storing(steps, target, make_content, "zrangestore")
 
 
 def _scores_of(items: Sequence[Item]) -> Scores:
-    return Scores({member: number for number, member in items})
+    return Scores({member: member_score for member_score, member in items})
 
 
-def _ranging(find: _Finder, *allowed: bytes) -> Planner:
+def _ranging(parse_range: _Finder, *allowed_flags: bytes) -> Planner:
+    """Return the planner of a command such as ZRANGEBYSCORE, whose name fixes the kind of range."""
+
     def plan(arguments: Request) -> CommandPlan:
-        key, start, end, *words = arguments
-        return _listing(key, find(start, end), _options(words, frozenset(allowed)))
+        key, start, end, *option_words = arguments
+        return _listing(
+            key, parse_range(start, end), _options(option_words, frozenset(allowed_flags))
+        )
 
     return plan
 
@@ -369,14 +402,14 @@ COMMANDS.plan("ZRANGEBYLEX", 3, MANY)(_ranging(_by_member))
 COMMANDS.plan("ZREVRANGEBYLEX", 3, MANY)(_ranging(_reversed(_by_member)))
 
 
-def _removing(find: _Finder, event: str) -> Planner:
+def _removing(parse_range: _Finder, event: str) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, low, high = arguments
-        part = find(low, high)
+        select_ranks = parse_range(low, high)
 
         def change(scores: Scores) -> tuple[bool, Reply]:
             items = scores.in_order()
-            count = _remove(scores, _at(part(items), items))
+            count = _remove(scores, _at(select_ranks(items), items))
             return count > 0, count
 
         return write_plan(key, Scores, change, event, preload=ON_DEMAND)
@@ -384,11 +417,13 @@ def _removing(find: _Finder, event: str) -> Planner:
     return plan
 
 
-def _counting(find: _Finder) -> Planner:
+def _counting(parse_range: _Finder) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
         key, low, high = arguments
-        part = find(low, high)
-        return read_plan(key, _NONE, lambda scores: len(part(scores.in_order())), preload=ON_DEMAND)
+        select_ranks = parse_range(low, high)
+        return read_plan(
+            key, _NONE, lambda scores: len(select_ranks(scores.in_order())), preload=ON_DEMAND
+        )
 
     return plan
 
@@ -405,7 +440,7 @@ COMMANDS.plan("ZLEXCOUNT", 3)(_counting(_by_member))
 
 COMMANDS.plan("ZSCORE", 2)(asking_about(_NONE, Scores.get))
 COMMANDS.plan("ZMSCORE", 2, MANY)(
-    asking_about(_NONE, lambda scores, *each: [*map(scores.get, each)])
+    asking_about(_NONE, lambda scores, *members: [*map(scores.get, members)])
 )
 COMMANDS.plan("ZCARD", 1)(asking_about(_NONE, len))
 
@@ -421,7 +456,7 @@ def _ranking(*, highest_first: bool) -> Planner:
             rank = bisect_left(items, (scores[member], member))
             return len(items) - 1 - rank if highest_first else rank
 
-        return read_plan(key, _NONE, answer, [member])
+        return read_plan(key, _NONE, answer, preload=[member])
 
     return plan
 

@@ -1,4 +1,11 @@
-"""Commands on streams, such as XADD and XREAD; `keys.changes` explains their plans."""
+"""Commands on streams, such as XADD and XREAD.
+
+Most commands return a plan with one step: a pure function from what the key holds to
+`KeyOutcome(new document, reply, keyspace events)`; see `keys.changes`.
+
+A stream keeps its older entries in separate values, called chunks (see `keys.stream`). A step that
+needs a chunk which is not loaded is aborted and run again.
+"""
 
 import os
 import re
@@ -39,22 +46,24 @@ _ID: Final = re.compile(rb"(\d{1,20})(?:-(\d{1,20}))?")
 _BAD_ID: Final = "ERR Invalid stream ID specified as stream command argument"
 
 
-def _id(text: bytes, missing_number: int) -> EntryId:
-    """Parse an id such as `1700-3`; a bare `1700` gets `missing_number` as its sequence number."""
+def _id(text: bytes, default_sequence: int) -> EntryId:
+    """Parse an id such as `1700-3`; a bare `1700` gets the sequence number `default_sequence`."""
     match = _ID.fullmatch(text)
     if match is None or max(int(part or 0) for part in match.groups()) > NUMBER_MAX:
         raise CommandError(_BAD_ID)
-    return EntryId(int(match[1]), missing_number if match[2] is None else int(match[2]))
+    return EntryId(int(match[1]), default_sequence if match[2] is None else int(match[2]))
 
 
 # Adding ------------------------------------------------------------------------------------
 
 
 class _Trim(NamedTuple):
-    """The maximum length of a stream, or the lowest id that it keeps."""
+    """The option MAXLEN or MINID of XADD and XTRIM."""
 
     limit: int | EntryId
+    """The maximum length of the stream, or the lowest id that it keeps."""
     is_exact: bool
+    """False with `~`, which removes only whole chunks, and so may leave more entries."""
 
     def apply(self, stream: EntryStream, coming: int = 0) -> None:
         """Trim a stream to which `coming` entries will be added."""
@@ -64,48 +73,52 @@ class _Trim(NamedTuple):
             stream.trim_to(max(0, self.limit - coming), is_exact=self.is_exact)
 
 
-def _trim_option(words: list[bytes]) -> _Trim:
-    """Remove an option such as `MAXLEN ~ 100` from `words`, and return it."""
-    if (word := words.pop(0).upper()) not in (b"MAXLEN", b"MINID"):
+def _trim_option(unparsed: list[bytes]) -> _Trim:
+    """Parse an option such as `MAXLEN ~ 100`, and remove it from the start of `unparsed`."""
+    strategy = unparsed.pop(0).upper()
+    if strategy not in (b"MAXLEN", b"MINID"):
         raise CommandError(SYNTAX)
-    is_exact = not words or words[0] != b"~"
-    if words and words[0] in (b"~", b"="):
-        words.pop(0)
-    if not words:
+    is_exact = not unparsed or unparsed[0] != b"~"
+    if unparsed and unparsed[0] in (b"~", b"="):
+        unparsed.pop(0)
+
+    if not unparsed:
         raise CommandError(SYNTAX)
-    text = words.pop(0)
-    limit = _id(text, 0) if word == b"MINID" else integer(text)
+    threshold = unparsed.pop(0)
+    limit = _id(threshold, 0) if strategy == b"MINID" else integer(threshold)
     if isinstance(limit, int) and limit < 0:
         raise CommandError("ERR The MAXLEN argument must be >= 0.")
-    if words and words[0].upper() == b"LIMIT":
+
+    if unparsed and unparsed[0].upper() == b"LIMIT":
         if is_exact:
             raise CommandError(
                 "ERR syntax error, LIMIT cannot be used without the special ~ option"
             )
-        integer(b"".join(words[1:2]))
-        del words[:2]
+        integer(b"".join(unparsed[1:2]))  # The count is validated, but otherwise ignored.
+        del unparsed[:2]
     return _Trim(limit, is_exact)
 
 
 def _new_id(text: bytes, last: EntryId, now_ms: int) -> EntryId:
-    """Return the id of a new entry from `*`, an id without its number, or a complete one."""
+    """Return the id of the entry after `last`, from an argument such as `*`, `17-*` or `17-3`."""
     if text == b"*":
-        found = next_id(last, now_ms)
+        new_id = next_id(last, now_ms)
     elif text.endswith(b"-*"):
         ms = _id(text[:-2], 0).ms
-        found = EntryId(ms, min(last.number + 1, NUMBER_MAX) if ms == last.ms else 0)
+        new_id = EntryId(ms, min(last.number + 1, NUMBER_MAX) if ms == last.ms else 0)
     else:
-        found = _id(text, 0)
-        if found == FIRST_ID:
+        new_id = _id(text, 0)
+        if new_id == FIRST_ID:
             raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
-    if found <= last:
+    if new_id <= last:
         raise CommandError(
             "ERR The ID specified in XADD is equal or smaller than the target stream top item"
         )
-    return found
+    return new_id
 
 
 def _stream_of(document: Document | None, now_ms: int) -> EntryStream | None:
+    """Return the stream in `document` without its expired chunks; None for a missing key."""
     stream = content_of(document, EntryStream)
     if stream is not None:
         stream.drop_expired(now_ms // 1_000)
@@ -114,33 +127,38 @@ def _stream_of(document: Document | None, now_ms: int) -> EntryStream | None:
 
 @COMMANDS.plan("XADD", 4, MANY)
 def _add(arguments: Request) -> CommandPlan:
-    key, *words = arguments
-    may_create, trim = True, None
-    while words and (word := words[0].upper()) in (b"NOMKSTREAM", b"MAXLEN", b"MINID"):
-        if word != b"NOMKSTREAM":
-            trim = _trim_option(words)
+    key, *unparsed = arguments
+    may_create = True
+    trim = None
+    while unparsed and (option := unparsed[0].upper()) in (b"NOMKSTREAM", b"MAXLEN", b"MINID"):
+        if option != b"NOMKSTREAM":
+            trim = _trim_option(unparsed)
         else:
             may_create = False
-            words.pop(0)
-    if len(words) < 3 or len(words) % 2 == 0:
+            unparsed.pop(0)
+    if (
+        len(unparsed) < 3 or len(unparsed) % 2 == 0
+    ):  # An id, and at least one pair of field and value.
         raise CommandError("ERR wrong number of arguments for 'xadd' command")
-    wanted_id, *fields = words
-    uid = os.urandom(16)
+    id_argument, *fields = unparsed
+    stream_uid = os.urandom(16)  # Used if the stream is created; it names the stream's chunks.
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         stream = _stream_of(document, now_ms)
         if stream is None:
             if not may_create:
                 return KeyOutcome(document, None)
-            stream = EntryStream(uid)
-        entry = Entry(_new_id(wanted_id, stream.last, now_ms), fields)
-        before = stream.length
+            stream = EntryStream(stream_uid)
+        entry = Entry(_new_id(id_argument, stream.last, now_ms), fields)
+
+        length_before = stream.length
         if trim is not None:
-            trim.apply(stream, coming=1)  # This may need a chunk, so it comes before any change.
+            # Trimming may be aborted to load a chunk, which must happen before any change.
+            trim.apply(stream, coming=1)
         stream.add(entry)
         if trim is not None:
-            trim.apply(stream)
-        events = ("xadd",) if stream.length > before else ("xadd", "xtrim")
+            trim.apply(stream)  # The new entry itself may be beyond the limit, as with `MAXLEN 0`.
+        events = ("xadd",) if stream.length > length_before else ("xadd", "xtrim")
         return KeyOutcome(with_content(document, stream), str(entry.id).encode(), events)
 
     return CommandPlan([KeyEdit(key, change)])
@@ -157,21 +175,23 @@ def _trim(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("XDEL", 2, MANY)
 def _delete(arguments: Request) -> CommandPlan:
-    key, *texts = arguments
-    ids = [_id(text, 0) for text in texts]
+    key, *id_texts = arguments
+    ids = [_id(text, 0) for text in id_texts]
     return _removing(key, lambda stream: stream.delete(ids), "xdel")
 
 
 def _removing(key: bytes, remove: Callable[[EntryStream], None], event: str) -> CommandPlan:
+    """Return a plan that applies `remove` to a stream, and replies how many entries are gone."""
+
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         stream = _stream_of(document, now_ms)
         if stream is None:
             return KeyOutcome(document, 0)
-        length = stream.length
+        length_before = stream.length
         remove(stream)
-        if stream.length == length:
+        if stream.length == length_before:
             return KeyOutcome(document, 0)
-        return KeyOutcome(with_content(document, stream), length - stream.length, (event,))
+        return KeyOutcome(with_content(document, stream), length_before - stream.length, (event,))
 
     return CommandPlan([KeyEdit(key, change)])
 
@@ -179,11 +199,13 @@ def _removing(key: bytes, remove: Callable[[EntryStream], None], event: str) -> 
 # Listing -----------------------------------------------------------------------------------
 
 
-def _asking(key: bytes, answer: Callable[[EntryStream], Reply]) -> CommandPlan:
-    def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        return KeyOutcome(document, answer(_stream_of(document, now_ms) or EntryStream(b"")))
+def _asking(key: bytes, make_reply: Callable[[EntryStream], Reply]) -> CommandPlan:
+    """Return a plan that reads a stream with `make_reply`; a missing key is an empty stream."""
 
-    return looking(key, change)
+    def read(document: Document | None, now_ms: int) -> KeyOutcome:
+        return KeyOutcome(document, make_reply(_stream_of(document, now_ms) or EntryStream(b"")))
+
+    return looking(key, read)
 
 
 @COMMANDS.plan("XLEN", 1)
@@ -196,15 +218,18 @@ def _shown(entries: Iterable[Entry]) -> Reply:
 
 
 def _bound(text: bytes, *, is_last: bool) -> EntryId:
-    """Parse an end of a range; `(` excludes the id itself."""
+    """Parse the lower bound of a range, or with `is_last` the upper one, as an inclusive id.
+
+    `-` and `+` are the lowest and highest possible ids, and a leading `(` excludes the id itself.
+    """
     if text in (b"-", b"+"):
         return FIRST_ID if text == b"-" else LAST_ID
-    found = _id(text.removeprefix(b"("), NUMBER_MAX if is_last else 0)
+    entry_id = _id(text.removeprefix(b"("), NUMBER_MAX if is_last else 0)
     if not text.startswith(b"("):
-        return found
-    if found == (FIRST_ID if is_last else LAST_ID):
+        return entry_id
+    if entry_id == (FIRST_ID if is_last else LAST_ID):  # There is no id beyond it.
         raise CommandError(f"ERR invalid {'end' if is_last else 'start'} ID for the interval")
-    return _previous(found) if is_last else found.next()
+    return _previous(entry_id) if is_last else entry_id.next()
 
 
 def _previous(id_: EntryId) -> EntryId:
@@ -213,19 +238,22 @@ def _previous(id_: EntryId) -> EntryId:
 
 def _listing(*, is_reversed: bool) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
-        key, start, end, *words = arguments
-        first, last = (end, start) if is_reversed else (start, end)
-        least = _bound(first, is_last=False)
-        most = _bound(last, is_last=True)
+        key, start, end, *options = arguments
+        low_text, high_text = (end, start) if is_reversed else (start, end)
+        lowest_id = _bound(low_text, is_last=False)
+        highest_id = _bound(high_text, is_last=True)
         count = None
-        if words:
-            if len(words) != 2 or words[0].upper() != b"COUNT":
+        if options:
+            if len(options) != 2 or options[0].upper() != b"COUNT":
                 raise CommandError(SYNTAX)
-            if (count := integer(words[1])) <= 0:
+            count = integer(options[1])
+            if count <= 0:
                 return _asking(key, lambda stream: NO_ARRAY)
         return _asking(
             key,
-            lambda stream: _shown(stream.between(least, most, count, is_reversed=is_reversed)),
+            lambda stream: _shown(
+                stream.between(lowest_id, highest_id, count, is_reversed=is_reversed)
+            ),
         )
 
     return plan
@@ -235,86 +263,100 @@ COMMANDS.plan("XRANGE", 3, 5)(_listing(is_reversed=False))
 COMMANDS.plan("XREVRANGE", 3, 5)(_listing(is_reversed=True))
 
 
-# Waiting -----------------------------------------------------------------------------------
+# XREAD -------------------------------------------------------------------------------------
 
 
 class _Read(NamedTuple):
     """The options of XREAD."""
 
     after: list[tuple[bytes, bytes]]
-    """Each key with the last id that the client has seen, or `$`; a key may be repeated."""
+    """Each key with the last id that the client has seen; a key may be repeated.
+
+    The id `$` stands for the stream's last id, so that only future entries are read.
+    """
     most: int | None
+    """The most entries to return from each stream (COUNT); None for no limit."""
     block_s: float | None
+    """How long to block (BLOCK); 0 for ever, and None not to block at all."""
 
 
 def _read_options(arguments: Request) -> _Read:
-    words = list(arguments)
-    count, block_s = None, None
-    while words:
-        match [words[0].upper(), *words[1:]]:
-            case [b"COUNT", number, *words]:
+    unparsed = list(arguments)
+    count = None
+    block_s = None
+    while unparsed:
+        match [unparsed[0].upper(), *unparsed[1:]]:
+            case [b"COUNT", number, *unparsed]:
                 count = integer(number)
-            case [b"BLOCK", number, *words]:
+            case [b"BLOCK", number, *unparsed]:
                 block_s = integer(number, "ERR timeout is not an integer or out of range") / 1_000
                 if block_s < 0:
                     raise CommandError("ERR timeout is negative")
-            case [b"STREAMS", *places] if places:
-                half = len(places) // 2
-                if len(places) % 2:
+            case [b"STREAMS", *keys_then_ids] if keys_then_ids:
+                half = len(keys_then_ids) // 2
+                if len(keys_then_ids) % 2:
                     raise CommandError(
                         "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$'"
                         " must be specified."
                     )
-                after = list(zip(places[:half], places[half:], strict=True))
-                return _Read(after, count if count and count > 0 else None, block_s)
+                last_seen_ids = list(zip(keys_then_ids[:half], keys_then_ids[half:], strict=True))
+                return _Read(last_seen_ids, count if count and count > 0 else None, block_s)
             case _:
                 raise CommandError(SYNTAX)
     raise CommandError(SYNTAX)
 
 
 def _reading(asked: _Read) -> CommandPlan:
-    """Return a plan that reads once, without waiting."""
+    """Return a plan that executes XREAD once, without blocking."""
 
-    def find(text: bytes) -> Callable[[EntryStream], Reply]:
-        last = None if text == b"$" else _id(text, 0)
+    def reader_after(id_text: bytes) -> Callable[[EntryStream], Reply]:
+        last_seen = None if id_text == b"$" else _id(id_text, 0)
 
-        def answer(stream: EntryStream) -> Reply:
-            if last is None or stream.last <= last:
+        def read_new_entries(stream: EntryStream) -> Reply:
+            if last_seen is None or stream.last <= last_seen:
                 return None
-            return _shown(stream.between(last.next(), LAST_ID, asked.most)) or None
+            return _shown(stream.between(last_seen.next(), LAST_ID, asked.most)) or None
 
-        return answer
+        return read_new_entries
 
     def reply(replies: Sequence[Reply]) -> Reply:
         keys = (key for key, _ in asked.after)
+        # Streams without new entries are left out.
         return ByKey(pair for pair in zip(keys, replies, strict=True) if pair[1]) or NO_ARRAY
 
-    steps = [step for key, text in asked.after for step in _asking(key, find(text)).steps]
+    steps = [
+        step for key, id_text in asked.after for step in _asking(key, reader_after(id_text)).steps
+    ]
     return CommandPlan(steps, reply, may_overlap=True)
 
 
 @COMMANDS.task("XREAD", 3, MANY, ordered=lambda arguments: _reading(_read_options(arguments)))
 async def _read(client: ClientState, keyspace: Keyspace, arguments: Request) -> Reply:
-    asked = _read_options(arguments)
-    if asked.block_s is None:
-        return await keyspace.carry_out(_reading(asked))
-    for place, (key, text) in enumerate(asked.after):
-        if text == b"$":
-            last = await keyspace.carry_out(_asking(key, lambda stream: str(stream.last).encode()))
-            assert isinstance(last, bytes)
-            asked.after[place] = key, last
-    awaited: dict[bytes, bytes] = {}
-    for key, text in asked.after:
-        awaited.setdefault(key, text)  # Redis, too, waits with the first id of a repeated key.
+    options = _read_options(arguments)
+    if options.block_s is None:
+        return await keyspace.carry_out(_reading(options))
 
-    async def look_at(key: bytes) -> Reply:
-        return await keyspace.carry_out(_reading(asked._replace(after=[(key, awaited[key])])))
+    # Replace `$` with the stream's present last id, so that each retry looks for entries after it.
+    for index, (key, id_text) in enumerate(options.after):
+        if id_text == b"$":
+            last_id = await keyspace.carry_out(
+                _asking(key, lambda stream: str(stream.last).encode())
+            )
+            assert isinstance(last_id, bytes)
+            options.after[index] = key, last_id
 
-    async def look(has_waited: bool) -> Reply:
+    id_by_key: dict[bytes, bytes] = {}
+    for key, id_text in options.after:
+        id_by_key.setdefault(key, id_text)  # Redis, too, waits with the first id of a repeated key.
+
+    async def read_one_stream(key: bytes) -> Reply:
+        return await keyspace.carry_out(_reading(options._replace(after=[(key, id_by_key[key])])))
+
+    async def attempt(has_waited: bool) -> Reply:
         if has_waited:
-            return await find_in(awaited, look_at)
-        found = await keyspace.carry_out(_reading(asked))
-        return None if found is NO_ARRAY else found
+            return await find_in(id_by_key, read_one_stream)
+        reply = await keyspace.carry_out(_reading(options))
+        return None if reply is NO_ARRAY else reply
 
-    found = await until_found(client, keyspace, awaited, look, asked.block_s)
-    return NO_ARRAY if found is None else found
+    reply = await until_found(client, keyspace, id_by_key, attempt, options.block_s)
+    return NO_ARRAY if reply is None else reply

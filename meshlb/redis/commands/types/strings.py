@@ -1,6 +1,12 @@
-"""Commands on strings, such as SET and INCR; `keys.changes` explains their plans."""
+"""Commands on strings, such as SET and INCR.
 
-from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
+Each command has a planner, which parses the arguments and returns a `CommandPlan`. Each step of
+that plan is a pure function. It gets the `Document` that one key holds (None for a missing key) and
+the time, and returns `KeyOutcome(new document, reply, keyspace events)`. See `keys.changes`.
+"""
+
+# Without this, the annotations of inner functions would be evaluated for each request.
+from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache, partial
@@ -37,18 +43,20 @@ from meshlb.redis.protocol.replies import OK, Reply
 from meshlb.redis.protocol.resp import Request
 
 STRING_BYTES_MAX: Final = 512 * 1024 * 1024
-"""Redis' limit.
+"""The longest string that Redis allows.
 
-Values of the cluster are smaller; SETRANGE checks both limits before it allocates the text.
+The cluster's own limit, `VALUE_BYTES_MAX`, is lower. SETRANGE checks both before it allocates the
+new string.
 """
 
 OPTIONS_MAX: Final = 256
-"""Cached combinations of options: an application sends the same few."""
+"""How many parsed combinations of options are cached; an application sends the same few."""
 
 COMMANDS: Final = CommandTable()
 
 
 def _text(document: Document | None) -> bytes | None:
+    """Return the string that a key holds, or None if it is missing; raise WRONGTYPE otherwise."""
     return content_of(document, bytes)
 
 
@@ -62,33 +70,34 @@ class _Options(NamedTuple):
     keeps_expiry: bool = False
     persists: bool = False
     if_present: bool | None = None
-    """XX (True) and NX (False): run the command only if the key exists, or does not exist."""
+    """True for XX (only if the key exists), False for NX (only if it does not), else None."""
     gives_former: bool = False
+    """Whether the option GET was given, which makes SET reply with the previous value."""
 
 
 @lru_cache(OPTIONS_MAX)
 def _options(words: tuple[bytes, ...], allowed: frozenset[bytes], command: str) -> _Options:
     options = _Options()
-    rest = list(words)
-    while rest:
-        word = rest.pop(0).upper()
-        if word not in allowed:
+    unparsed = list(words)
+    while unparsed:
+        option = unparsed.pop(0).upper()
+        if option not in allowed:
             raise CommandError(SYNTAX)
         has_expiry = options.expiry or options.keeps_expiry or options.persists
-        if word in (b"NX", b"XX"):
-            if options.if_present is (word == b"NX"):
+        if option in (b"NX", b"XX"):
+            if options.if_present is (option == b"NX"):  # NX after XX, or XX after NX.
                 raise CommandError(SYNTAX)
-            options = options._replace(if_present=word == b"XX")
-        elif word == b"GET":
+            options = options._replace(if_present=option == b"XX")
+        elif option == b"GET":
             options = options._replace(gives_former=True)
-        elif has_expiry:
+        elif has_expiry:  # The remaining options all concern the expiry, and exclude each other.
             raise CommandError(SYNTAX)
-        elif word == b"KEEPTTL":
+        elif option == b"KEEPTTL":
             options = options._replace(keeps_expiry=True)
-        elif word == b"PERSIST":
+        elif option == b"PERSIST":
             options = options._replace(persists=True)
-        elif rest:
-            options = options._replace(expiry=expiry_option(word, rest.pop(0), command))
+        elif unparsed:  # EX, PX, EXAT or PXAT, followed by its time.
+            options = options._replace(expiry=expiry_option(option, unparsed.pop(0), command))
         else:
             raise CommandError(SYNTAX)
     return options
@@ -99,34 +108,46 @@ _OF_SET: Final = _TIMES | {b"KEEPTTL", b"NX", b"XX", b"GET"}
 _OF_GETEX: Final = _TIMES | {b"PERSIST"}
 
 
-def _setting(text: bytes, options: _Options, done: Reply = OK, not_done: Reply = None) -> KeyChange:
+def _setting(
+    value: bytes, options: _Options, reply_if_set: Reply = OK, reply_if_skipped: Reply = None
+) -> KeyChange:
+    """Return the step that stores `value` in a key, for SET and similar commands.
+
+    The reply is `reply_if_set`, or `reply_if_skipped` if NX or XX prevents the write. With the
+    option GET, it is the previous value in both cases.
+    """
+
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        former = _text(document) if options.gives_former else None
+        old_value = _text(document) if options.gives_former else None
+        # NX or XX was given, and the key's existence is not as required.
         if options.if_present not in (None, document is not None):
-            return KeyOutcome(document, former if options.gives_former else not_done)
+            return KeyOutcome(document, old_value if options.gives_former else reply_if_skipped)
+
         expires_at_ms = 0
         if options.expiry is not None:
             expires_at_ms = options.expiry.at_ms(now_ms)
         elif options.keeps_expiry and document is not None:
             expires_at_ms = document.expires_at_ms
         events = ("set", "expire") if options.expiry else ("set",)
-        reply = former if options.gives_former else done
-        return KeyOutcome(Document(text, expires_at_ms), reply, events)
+        reply = old_value if options.gives_former else reply_if_set
+        return KeyOutcome(Document(value, expires_at_ms), reply, events)
 
     return change
 
 
 @COMMANDS.plan("SET", 2, MANY)
 def _set(arguments: Request) -> CommandPlan:
-    key, text, *words = arguments
-    return CommandPlan([KeyEdit(key, _setting(text, _options(tuple(words), _OF_SET, "set")))])
+    key, value, *option_words = arguments
+    return CommandPlan(
+        [KeyEdit(key, _setting(value, _options(tuple(option_words), _OF_SET, "set")))]
+    )
 
 
-def _setting_for(command: str, unit: bytes) -> Planner:
+def _setting_for(command: str, expiry_word: bytes) -> Planner:
     def plan(arguments: Request) -> CommandPlan:
-        key, amount, text = arguments
-        options = _Options(expiry=expiry_option(unit, amount, command))
-        return CommandPlan([KeyEdit(key, _setting(text, options))])
+        key, amount, value = arguments
+        options = _Options(expiry=expiry_option(expiry_word, amount, command))
+        return CommandPlan([KeyEdit(key, _setting(value, options))])
 
     return plan
 
@@ -137,8 +158,9 @@ COMMANDS.plan("PSETEX", 3)(_setting_for("psetex", b"PX"))
 
 @COMMANDS.plan("SETNX", 2)
 def _set_if_absent(arguments: Request) -> CommandPlan:
-    key, text = arguments
-    return CommandPlan([KeyEdit(key, _setting(text, _Options(if_present=False), 1, 0))])
+    key, value = arguments
+    change = _setting(value, _Options(if_present=False), 1, 0)  # Replies 1 if set, else 0.
+    return CommandPlan([KeyEdit(key, change)])
 
 
 COMMANDS.plan("GETSET", 2)(lambda arguments: _set([*arguments, b"GET"]))
@@ -152,30 +174,39 @@ def _texts(arguments: Request, command: str) -> dict[bytes, bytes]:
 
 @COMMANDS.ordered("MSET", 2, MANY)
 def _set_many(arguments: Request) -> CommandPlan:
-    texts = _texts(arguments, "mset")
-    steps = [KeyEdit(key, _setting(text, _Options())) for key, text in texts.items()]
+    value_by_key = _texts(arguments, "mset")
+    steps = [KeyEdit(key, _setting(value, _Options())) for key, value in value_by_key.items()]
     return CommandPlan(steps, lambda replies: OK)
 
 
 @COMMANDS.ordered("MSETNX", 2, MANY)
 def _set_many_if_absent(arguments: Request) -> CommandPlan:
-    texts = _texts(arguments, "msetnx")
-    if len(texts) == 1:
-        return _set_if_absent([*texts.keys(), *texts.values()])
-    there: set[bytes] = set()
+    value_by_key = _texts(arguments, "msetnx")
+    if len(value_by_key) == 1:  # A single key needs no transaction.
+        return _set_if_absent([*value_by_key.keys(), *value_by_key.values()])
 
-    def look(key: bytes, document: Document | None, now_ms: int) -> KeyOutcome:
-        there.discard(key) if document is None else there.add(key)
+    # The first steps check all keys. The later steps write only if none of the keys exists.
+    existing_keys: set[bytes] = set()
+
+    def check_key(key: bytes, document: Document | None, now_ms: int) -> KeyOutcome:
+        if document is None:
+            existing_keys.discard(key)
+        else:
+            existing_keys.add(key)
+        return KeyOutcome(document, None)
         return KeyOutcome(document, None)
 
-    def set_(change: KeyChange, document: Document | None, now_ms: int) -> KeyOutcome:
-        return KeyOutcome(document, None) if there else change(document, now_ms)
+    def set_unless_any_exists(
+        change: KeyChange, document: Document | None, now_ms: int
+    ) -> KeyOutcome:
+        return KeyOutcome(document, None) if existing_keys else change(document, now_ms)
 
-    steps = [KeyEdit(key, partial(look, key)) for key in texts]
+    steps = [KeyEdit(key, partial(check_key, key)) for key in value_by_key]
     steps += [
-        KeyEdit(key, partial(set_, _setting(text, _Options()))) for key, text in texts.items()
+        KeyEdit(key, partial(set_unless_any_exists, _setting(value, _Options())))
+        for key, value in value_by_key.items()
     ]
-    return CommandPlan(steps, lambda replies: int(not there))
+    return CommandPlan(steps, lambda replies: int(not existing_keys))
 
 
 # Reading -----------------------------------------------------------------------------------
@@ -191,13 +222,17 @@ COMMANDS.plan("GET", 1)(lambda arguments: looking(arguments[0], _get))
 @COMMANDS.plan("MGET", 1, MANY)
 def _get_many(arguments: Request) -> CommandPlan:
     def get(document: Document | None, now_ms: int) -> KeyOutcome:
-        is_text = document is not None and isinstance(document.content, bytes)
-        return KeyOutcome(document, _text(document) if is_text else None)
+        # Unlike GET, MGET replies null for a key of another type.
+        is_string = document is not None and isinstance(document.content, bytes)
+        return KeyOutcome(document, _text(document) if is_string else None)
 
-    keys = {key: number for number, key in enumerate(dict.fromkeys(arguments))}
-    steps = [KeyEdit(key, get) for key in keys]
+    # A repeated key is read only once.
+    step_index_by_key = {key: index for index, key in enumerate(dict.fromkeys(arguments))}
+    steps = [KeyEdit(key, get) for key in step_index_by_key]
     return CommandPlan(
-        steps, lambda replies: [replies[keys[key]] for key in arguments], may_overlap=True
+        steps,
+        lambda replies: [replies[step_index_by_key[key]] for key in arguments],
+        may_overlap=True,
     )
 
 
@@ -211,37 +246,40 @@ def _get_and_delete(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("GETEX", 1, MANY)
 def _get_and_expire(arguments: Request) -> CommandPlan:
-    key, *words = arguments
-    options = _options(tuple(words), _OF_GETEX, "getex")
+    key, *option_words = arguments
+    options = _options(tuple(option_words), _OF_GETEX, "getex")
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
-        text = _text(document)
-        if text is None or document is None or not words:
-            return KeyOutcome(document, text)
-        if options.expiry is None:
+        value = _text(document)
+        if value is None or document is None or not option_words:
+            return KeyOutcome(document, value)
+        if options.expiry is None:  # The option is PERSIST.
             if not document.expires_at_ms:
-                return KeyOutcome(document, text)
-            return KeyOutcome(Document(text), text, ("persist",))
-        at_ms = options.expiry.at_ms(now_ms)
+                return KeyOutcome(document, value)
+            return KeyOutcome(Document(value), value, ("persist",))
+        expires_at_ms = options.expiry.at_ms(now_ms)
         is_exact = options.expiry.is_absolute
         return KeyOutcome(
-            with_expiry(document, at_ms, now_ms, is_exact=is_exact), text, ("expire",)
+            with_expiry(document, expires_at_ms, now_ms, is_exact=is_exact), value, ("expire",)
         )
 
-    is_brief = options.expiry is not None and not options.expiry.is_ahead
-    return CommandPlan([KeyEdit(key, change)], may_overlap=not is_brief)
+    # A change that only moves the expiry may run concurrently with the client's pipelined reads.
+    # But an absolute time may be in the past, which deletes the key.
+    may_delete = options.expiry is not None and not options.expiry.is_ahead
+    return CommandPlan([KeyEdit(key, change)], may_overlap=not may_delete)
 
 
 COMMANDS.plan("STRLEN", 1)(lambda arguments: read_plan(arguments[0], b"", len, preload=ON_DEMAND))
 
 
 def _range(arguments: Request) -> CommandPlan:
-    key, *ends = arguments
-    start, end = map(integer, ends)
+    key, *index_texts = arguments
+    start, end = map(integer, index_texts)
 
     def answer(text: bytes) -> Reply:
         first = max(0, start + len(text) if start < 0 else start)
         last = max(0, end + len(text) if end < 0 else end)
+        # Clamping could make both indexes 0, so a reversed negative range needs its own check.
         is_empty = start < 0 and end < 0 and start > end
         return b"" if is_empty else text[first : last + 1]
 
@@ -258,7 +296,11 @@ COMMANDS.plan("SUBSTR", 3)(_range)
 def _rewriting(
     key: bytes, rewrite: Callable[[bytes | None], tuple[bytes, Reply]], event: str
 ) -> CommandPlan:
-    """Return a plan in which `rewrite` makes the new text of `key` and the reply."""
+    """Return a plan that replaces the string of `key`, and keeps its expiry.
+
+    `rewrite` gets the old string, or None for a missing key, and returns the new string and the
+    reply. `event` is the name of the keyspace notification.
+    """
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         text, reply = rewrite(_text(document))
@@ -269,10 +311,10 @@ def _rewriting(
 
 @COMMANDS.plan("APPEND", 2)
 def _append(arguments: Request) -> CommandPlan:
-    key, more = arguments
+    key, suffix = arguments
 
     def append(text: bytes | None) -> tuple[bytes, Reply]:
-        longer = (text or b"") + more
+        longer = (text or b"") + suffix
         return longer, len(longer)
 
     return _rewriting(key, append, "append")
@@ -280,27 +322,31 @@ def _append(arguments: Request) -> CommandPlan:
 
 @COMMANDS.plan("SETRANGE", 3)
 def _set_range(arguments: Request) -> CommandPlan:
-    key, at, more = arguments
-    offset = integer(at)
+    key, offset_text, patch = arguments
+    offset = integer(offset_text)
     if offset < 0:
         raise CommandError("ERR offset is out of range")
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         text = _text(document) or b""
-        if not more:
+        if not patch:  # As in Redis, an empty value neither creates nor pads the string.
             return KeyOutcome(document, len(text))
-        if offset + len(more) > STRING_BYTES_MAX:
+        if offset + len(patch) > STRING_BYTES_MAX:
             raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
-        if offset + len(more) > VALUE_BYTES_MAX:
+        if offset + len(patch) > VALUE_BYTES_MAX:
             raise CommandError(f"ERR a value may have at most {VALUE_BYTES_MAX} bytes")
-        changed = text[:offset].ljust(offset, b"\0") + more + text[offset + len(more) :]
+        changed = text[:offset].ljust(offset, b"\0") + patch + text[offset + len(patch) :]
         return KeyOutcome(with_content(document, changed), len(changed), ("setrange",))
 
     return CommandPlan([KeyEdit(key, change)])
 
 
 def added(text: bytes | None, amount: int, error: str = NO_INTEGER) -> int:
-    """Return the sum of `amount` and the number in `text`, or 0 if that is None."""
+    """Return `amount` plus the integer in `text`; a missing value (None) counts as 0.
+
+    Raises:
+        CommandError: the sum overflows, or `text` is not an integer, with `error` as the message.
+    """
     total = integer(b"0" if text is None else text, error) + amount
     if not INTEGER_MIN <= total <= INTEGER_MAX:
         raise CommandError("ERR increment or decrement would overflow")
@@ -323,7 +369,7 @@ COMMANDS.plan("INCRBY", 2)(lambda arguments: _adding(arguments[0], integer(argum
 @COMMANDS.plan("DECRBY", 2)
 def _subtract(arguments: Request) -> CommandPlan:
     amount = integer(arguments[1])
-    if amount == INTEGER_MIN:
+    if amount == INTEGER_MIN:  # Its negation does not fit into 64 bits.
         raise CommandError("ERR decrement would overflow")
     return _adding(arguments[0], -amount)
 
