@@ -94,9 +94,8 @@ async def until_found(
 
     client.waited_s = 0.0
     if reply is None and (client.has_to_go or not client.is_connected()):
-        client.waited_s = (
-            trio.current_time() - blocked_since
-        )  # For the next process, in an upgrade.
+        # In a hot upgrade, the next process continues the timeout from here.
+        client.waited_s = trio.current_time() - blocked_since
         raise NoReplyError
     return reply
 

@@ -240,9 +240,8 @@ def scanning(empty: C, flatten: Callable[[dict[bytes, Any]], Sequence[Reply]]) -
                 is_at_end = next_hash >= PLACES  # No hash is that high.
                 if is_at_end or len(scanned) >= count:
                     break
-                part_elements, next_hash = elements.near(
-                    next_hash
-                )  # Reads up to the end of one part.
+                # This reads up to the end of one part.
+                part_elements, next_hash = elements.near(next_hash)
                 scanned.update(part_elements)
             matching = {name: scanned[name] for name in scanned if matches(name)}
             return [b"%d" % (next_hash if next_hash < PLACES else 0), flatten(matching)]

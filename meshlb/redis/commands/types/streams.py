@@ -136,9 +136,8 @@ def _add(arguments: Request) -> CommandPlan:
         else:
             may_create = False
             unparsed.pop(0)
-    if (
-        len(unparsed) < 3 or len(unparsed) % 2 == 0
-    ):  # An id, and at least one pair of field and value.
+    # What remains has to be an id, and at least one pair of field and value.
+    if len(unparsed) < 3 or len(unparsed) % 2 == 0:
         raise CommandError("ERR wrong number of arguments for 'xadd' command")
     id_argument, *fields = unparsed
     stream_uid = os.urandom(16)  # Used if the stream is created; it names the stream's chunks.
