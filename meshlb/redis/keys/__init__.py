@@ -1,1 +1,1 @@
-"""What keys hold, and how that is stored in the values that all members share."""
+"""The content of Redis keys, and how it is stored in the cluster's replicated key-value store."""

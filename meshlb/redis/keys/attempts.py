@@ -1,14 +1,16 @@
 """Applies a command to one key through consensus, without letting slow commands block the node.
 
-Consensus calls an `Attempt` with the key's current value, perhaps several times, to get the new
-value. That suits INCR. But a long transaction takes too much time, and a command on a large hash
-may first have to load or store *parts*, the separate values that hold its fields (`elements`). The
-attempt then changes nothing and returns `NeedsTask`. A task computes the result in time slices, and
-submits the change again. That prepared result is used if the value is still the same.
+The consensus layer calls an `Attempt` with the key's current value, perhaps several times, to get
+the new value. That call cannot await, which is fine for INCR. But a long transaction takes too much
+time, and a command on a large hash may first have to load or store parts, the separate values that
+hold its fields (see `elements`). The attempt then changes nothing and returns `NeedsTask`. A trio
+task prepares the result in time slices, and submits the change again. The prepared result is used
+if the key's value is still the same.
 
-`make` runs that cycle. The generator `_steps` computes the change, and yields what it needs. Inside
-consensus `__call__` drives it, and normally returns `NeedsTask` rather than wait. In the task
-`_prepare` drives it, and fetches parts, waits for a script, or splits a large value into parts.
+`Attempt.make` runs that cycle. The generator `_steps` computes the change, and yields whatever it
+needs to continue. Inside consensus, `__call__` drives the generator, and normally returns
+`NeedsTask` rather than wait. In the task, `_prepare` drives it, and fetches parts, waits for a Lua
+script, or splits a large value into parts.
 """
 
 import time
@@ -54,16 +56,22 @@ After that, consensus computes the change itself, however long that takes.
 """
 
 MORE_AT_A_TIME: Final = 3
-"""How far a value may exceed its usual size, as a multiple of what one change adds."""
+"""A factor by which bulk writes raise the size at which a key's elements move to parts.
+
+The value may exceed the usual limit by this many times the bytes that the change has added.
+"""
 
 REPLACED_MAX: Final = 64
-"""The most retries when other writers keep replacing the parts; then they are reported missing."""
+"""The most tries of a change while other writers keep replacing the parts that it needs.
+
+After that, the client gets the error that a part is missing.
+"""
 
 
 class NeedsTask(NamedTuple):
-    """Returned instead of an outcome: a task has to prepare the change from `current`.
+    """A signal that a task has to prepare the change, starting from the value `current`.
 
-    Nothing was changed.
+    It is returned instead of an outcome. Nothing was changed.
     """
 
     current: Value | None
@@ -72,12 +80,15 @@ class NeedsTask(NamedTuple):
 
 
 _Divisible: TypeAlias = Elements[Any] | Items | EntryStream
+"""The kinds of content that can be divided among parts."""
 _Parts: TypeAlias = PartList | ItemParts | Chunks
+"""The list of a key's parts, for each kind of content."""
 _NewParts: TypeAlias = Rewriting | ItemMove | Chunking
+"""Newly built parts and their contents, for each kind of content."""
 
 
 class _NeedsSplit(NamedTuple):
-    """The value of the key holds so many elements that new parts should be stored."""
+    """A request from `_steps` to move `elements` to new parts, because the value is too large."""
 
     elements: _Divisible
 
@@ -88,16 +99,19 @@ class _ChangeResult:
 
     current: Value | None
     after: Value | None
+    """The new value; None if the key is deleted. For a read, it is the object `current` itself."""
     outcome: KeyOutcome
     parts_before: _Parts = UNDIVIDED
+    """The parts to which `current` refers. They are left empty for a read."""
     parts_after: _Parts = UNDIVIDED
 
 
 _Steps: TypeAlias = Generator[MissingError | Pending | _NeedsSplit | None, None, _ChangeResult]
+"""A generator that computes a change. It yields what it needs, or None where it may be paused."""
 
 
 class Attempt:
-    """One change of one key."""
+    """Applies one `KeyChange` to one key, and keeps state across the retries that this takes."""
 
     __slots__ = (
         "_change",
@@ -113,20 +127,30 @@ class Attempt:
     )
 
     def __init__(self, key: bytes, change: KeyChange, parts: Parts, now_ms: int) -> None:
-        """`key` is the key as it is stored; `now_ms` is the time on the wall clock."""
+        """Set up the change. `key` begins with its database's number; `now_ms` is the time now."""
         self.key = key
         self._change = change
         self._parts = parts
         self._now_ms = now_ms
         self._contents: dict[bytes, Content] | None = None
-        """Contents of the parts that this change needs, kept even if the cache drops them."""
+        """The contents of the parts that this change needs, by name; None until a task prepares it.
+
+        They are kept here because the cache may drop them at any time.
+        """
         self._result: _ChangeResult | None = None
+        """The result of the latest call from consensus; None if that call failed or needed a task.
+        """
         self._prepared: _ChangeResult | None = None
+        """The result that a task has computed. It applies while the key's value is unchanged."""
         self._rewriting: _NewParts | None = None
-        """New parts that are stored. They can be used even if others change elements meanwhile."""
+        """The latest new parts that were stored for this change.
+
+        A retry can still use them if other writers have changed some elements meanwhile.
+        """
         self._stored: set[bytes] = set()
-        """Names of the parts that were stored for this change."""
+        """The names of all parts that were stored for this change, except the chunks of streams."""
         self._tries = 0
+        """How often a task has begun to prepare the change."""
 
     # Inside consensus --------------------------------------------------------------------
 
@@ -138,18 +162,22 @@ class Attempt:
         if prepared is not None and prepared.current == current:
             self._result = prepared
             return prepared.after, prepared.outcome
+
         self._result = None
         steps = self._steps(current)
         may_defer = self._tries < PREPARED_MAX
-        deadline = 0.0
+        deadline = 0.0  # It is set at the first yield, so most changes never read the clock.
         try:
             while True:
                 need = next(steps)
                 if isinstance(need, Pending) and not may_defer:
-                    need.block()
+                    need.block()  # Prepared results kept going stale, so wait for the script here.
                     continue
+                # Missing parts always need a task. A script or a split is left to a task only
+                # while tries remain; after that, the split is skipped.
                 if isinstance(need, MissingError) or (may_defer and need is not None):
-                    return current, NeedsTask(current, isinstance(need, Pending))
+                    is_script = isinstance(need, Pending)
+                    return current, NeedsTask(current, is_script)
                 now = time.thread_time()
                 deadline = deadline or now + TURN_S_MAX
                 if may_defer and now > deadline:
@@ -157,6 +185,7 @@ class Attempt:
         except StopIteration as end:
             result: _ChangeResult = end.value
         except SeveralKeysError:
+            # The task meets the same error and raises it; its caller then starts a transaction.
             return current, NeedsTask(current)
         except CommandError as error:
             return current, error
@@ -168,41 +197,54 @@ class Attempt:
         return result.after, result.outcome
 
     def _steps(self, current: Value | None) -> _Steps:
-        """Apply the change; yield whatever is missing, and None after each step of a long one."""
-        is_first = self._contents is None
+        """Compute the change from the value `current`, and return the result.
+
+        Yields:
+            A `MissingError`, a `Pending` or a `_NeedsSplit` for the caller to resolve; or None
+                where a long change may be paused.
+        """
+        is_first_try = self._contents is None  # No task has prepared this change yet.
         document = None
         if current is not None:
-            document = decode(current, self._find, self._find_ranking, blocks_loop=is_first)
-        before = _parts_of(document)
+            document = decode(current, self._find, self._find_ranking, blocks_loop=is_first_try)
+        parts_before = _parts_of(document)
+
         outcome = yield from steps_of(self._change, document, self._now_ms)
-        after = outcome.document
-        if after is document:
+        new_document = outcome.document
+        if new_document is document:  # The command has only read the key.
             return _ChangeResult(current, current, outcome)
-        if after is None or after.has_expired(self._now_ms):
-            return _ChangeResult(current, None, outcome, before)
-        content = after.content
-        if isinstance(content, bytes):
-            return _ChangeResult(current, encode(after), outcome, before)
+        if new_document is None or new_document.has_expired(self._now_ms):
+            return _ChangeResult(current, None, outcome, parts_before)
+        content = new_document.content
+        if isinstance(content, bytes):  # A string never has parts.
+            return _ChangeResult(current, encode(new_document), outcome, parts_before)
+
+        # If an earlier try has stored new parts, use them instead of splitting again.
         match content, self._rewriting:
-            case (Elements(), Rewriting() as new):
-                yield from retry_until_loaded(partial(content.adopt_parts, new))
-            case (Items(), ItemMove() as moving):
-                content.adopt_parts(moving)
+            case (Elements(), Rewriting() as element_parts):
+                yield from retry_until_loaded(partial(content.adopt_parts, element_parts))
+            case (Items(), ItemMove() as list_parts):
+                content.adopt_parts(list_parts)
             case (EntryStream(), Chunking() as chunks):
                 content.adopt_parts(chunks)
-        value = _encode_if_fits(after)
+
+        value = _encode_if_fits(new_document)
         keeps_content = value is not None and current is not None and value.data == current.data
-        # A pipeline does not wait for a change of only the expiry, so that must not need a task.
-        # But a transaction stores the old and the new value together, and may need the room.
+        # A split needs a task. A change of only the expiry must not need one, because a client's
+        # pipelined requests do not wait for such a change. But a transaction stores the old and the
+        # new value together, and may need the space that a split frees.
         may_split = self._parts.may_divide and (self._parts.is_in_transaction or not keeps_content)
         if may_split and _needs_split(value, content, current):
             yield _NeedsSplit(content)
-            value = None
-        return _ChangeResult(current, value or encode(after), outcome, before, _parts_of(after))
+            value = None  # Elements may have moved to parts, so the document is encoded again.
+        return _ChangeResult(
+            current, value or encode(new_document), outcome, parts_before, _parts_of(new_document)
+        )
 
-    def _find(self, part: bytes) -> Content | None:
-        content = None if self._contents is None else self._contents.get(part)
-        return self._parts.find(part) if content is None else content
+    def _find(self, part_name: bytes) -> Content | None:
+        """Return the content of the part with this name, or None if it is not in memory."""
+        content = None if self._contents is None else self._contents.get(part_name)
+        return self._parts.find(part_name) if content is None else content
 
     def _find_ranking(self) -> Ranking:
         return self._parts.cache.ranking(self.key)
@@ -210,10 +252,11 @@ class Attempt:
     # Outside consensus -------------------------------------------------------------------
 
     async def make(self, values: SharedValues, queue: TransactionQueue) -> KeyOutcome:
-        """Submit the change, and prepare it in this task where that is necessary.
+        """Submit the change to consensus, and return its outcome.
 
-        Scripts that are prepared for the same key wait for each other in `queue`. Otherwise only
-        one of their results could be used, and all others would run again.
+        If consensus cannot compute the change directly, it is prepared in the calling task. Scripts
+        that are prepared for the same key wait for each other in `queue`. Otherwise only one of
+        their results could be used, and all others would run again.
 
         Raises:
             CommandError: nothing was changed.
@@ -225,7 +268,7 @@ class Attempt:
             keys = [(self.key[0], self.key[1:])]
             has_to_wait = queue.is_wanted(keys)
             async with queue.turn(keys):
-                if has_to_wait:
+                if has_to_wait:  # The scripts ahead of this one may have changed the value.
                     answer = await values.change(self.key, self)
                 return await self._finish(values, answer)
         return await self._finish(values, answer)
@@ -235,10 +278,12 @@ class Attempt:
     ) -> KeyOutcome:
         """Prepare and submit the change until consensus has an outcome."""
         while isinstance(answer, NeedsTask):
+            # If new parts are stored, `stack` holds their lock until consensus has answered.
             with ExitStack() as stack:
                 result = await self._prepare(answer.current, stack)
                 if result is not None and result.after is result.current:
-                    return result.outcome  # Only a read: consensus has supplied the value.
+                    # The command only reads, and consensus has already supplied the value.
+                    return result.outcome
                 self._prepared = result
                 answer = await values.change(self.key, self)
         self.remove_unused_parts()
@@ -247,9 +292,9 @@ class Attempt:
         return answer
 
     def remove_unused_parts(self) -> None:
-        """Remove the parts that no key refers to any more, once consensus has answered."""
+        """Remove the parts to which the key does not refer, after consensus has answered."""
         result = self._result
-        if result is None:
+        if result is None:  # The change was not applied.
             unused = self._stored
         elif result.parts_before == result.parts_after and not self._stored:
             return
@@ -258,9 +303,14 @@ class Attempt:
         self._parts.remove(self.key, unused)
 
     async def _prepare(self, current: Value | None, stack: ExitStack) -> _ChangeResult | None:
-        """Compute the change from `current` in time slices; None means "submit it again".
+        """Compute the change from the value `current`, in time slices.
 
-        `stack` holds the lock for writing new parts; the caller closes it after the change.
+        Args:
+            stack: receives the lock for writing new parts; the caller closes it after the change.
+
+        Returns:
+            The result, or None if another writer has interfered with the key's parts. The caller
+                then has to submit the change again, to get the latest value.
         """
         self._tries += 1
         if self._contents is None:
@@ -273,7 +323,7 @@ class Attempt:
                 if need is None or isinstance(need, Pending):
                     await pace.after(need)
                 elif isinstance(need, MissingError):
-                    if need.work is not None:
+                    if need.work is not None:  # A large sorted set has to be put in order first.
                         await in_turns(need.work)
                     elif not await self._fetch(need):
                         return None
@@ -288,46 +338,56 @@ class Attempt:
             steps.close()
 
     async def _fetch(self, missing: MissingError) -> bool:
-        """Fetch missing parts; return False if others have replaced them meanwhile.
+        """Fetch missing parts; return False if other writers have replaced some of them.
 
-        Each call for the same change fetches more parts than the one before, because a script
-        starts again from its beginning each time.
+        Each call also prefetches as many other parts of the key as this change already has. That
+        keeps the number of calls low, because a script starts again from its beginning after each
+        one.
         """
         assert self._contents is not None
         wanted = {*missing.parts}
-        others = (name for name in missing.others if name not in self._contents)
-        wanted.update(islice(others, len(self._contents)))
+        unfetched = (name for name in missing.others if name not in self._contents)
+        wanted.update(islice(unfetched, len(self._contents)))
         self._contents.update(await self._parts.fetch(self.key, wanted))
         if self._contents.keys() >= {*missing.parts}:
             return True
+        # A part no longer exists, so the value that refers to it is probably out of date.
         if self._tries > REPLACED_MAX:
             raise DocumentError("ERR a part of the value is missing")
         return False
 
     async def _divide(self, elements: _Divisible, stack: ExitStack) -> bool:
-        """Store new parts for `elements`; return False if another change has just done so."""
+        """Store new parts for `elements`, and make `elements` refer to them.
+
+        Return False, without storing anything, if another change has just written new parts for
+        this key, or has removed a part that is needed here.
+        """
         assert self._contents is not None
         if not await self._parts.begin_rewriting(self.key, stack):
             return False
         while True:
             try:
-                new = await in_turns(self._plan_parts(elements))
+                new_parts = await in_turns(self._plan_parts(elements))
                 break
             except MissingError as missing:
                 if not await self._fetch(missing):
                     return False
-        if len(new.after.names) > PARTS_MAX:
+        if len(new_parts.after.names) > PARTS_MAX:
             raise DocumentError(
                 f"ERR the value is too large: a key may have at most {PARTS_MAX:,} parts"
             )
-        self._contents.update(new.contents)
+
+        self._contents.update(new_parts.contents)
+        # The chunks of a stream are not noted for clean-up: several nodes may store the same
+        # chunk, and an unused one expires.
         if not isinstance(elements, EntryStream):
-            replaced = {*new.before.names} - {*new.after.names}
+            # Hold on to the parts that are being replaced, because `adopt_parts` reads them.
+            replaced = {*new_parts.before.names} - {*new_parts.after.names}
             self._contents.update(elements.contents(replaced))
-            self._stored.update(new.contents)
-        await self._parts.store(self.key, new)
-        self._rewriting = new
-        elements.adopt_parts(new)  # type: ignore[arg-type]  # from their own `plan_parts`
+            self._stored.update(new_parts.contents)
+        await self._parts.store(self.key, new_parts)
+        self._rewriting = new_parts
+        elements.adopt_parts(new_parts)  # type: ignore[arg-type]  # built by their own `plan_parts`
         return True
 
     def _plan_parts(self, elements: _Divisible) -> Generator[None, None, _NewParts]:
@@ -337,7 +397,7 @@ class Attempt:
 
 
 def decode_undivided(value: Value) -> Document | None:
-    """Return the document in `value` if that holds all of it; else None."""
+    """Return the document in `value`, or None if it refers to parts or cannot be decoded."""
     try:
         document = decode(value)
     except DocumentError:
@@ -354,10 +414,15 @@ def _encode_if_fits(document: Document) -> Value | None:
 
 
 def _needs_split(value: Value | None, elements: _Divisible, current: Value | None) -> bool:
-    """Return whether the key's own value has grown so large that elements should move to parts.
+    """Return whether the key's value has grown so large that elements should move to parts.
 
     A change that adds many elements at a time may leave more of them in the value. Otherwise nearly
     every such change would rewrite most parts.
+
+    Args:
+        value: the value after the change; None if it is too large to be encoded.
+        elements: the content after the change.
+        current: the value before the change.
     """
     if value is None:
         return True
@@ -365,7 +430,8 @@ def _needs_split(value: Value | None, elements: _Divisible, current: Value | Non
         return elements.is_crowded
     size_bytes_max = OWN_BYTES_MAX + PART_BYTES_LISTED * len(elements.parts.names)
     if current is not None and elements.parts.names:
-        size_bytes_max += MORE_AT_A_TIME * max(0, len(value.data) - len(current.data))
+        added_bytes = max(0, len(value.data) - len(current.data))
+        size_bytes_max += MORE_AT_A_TIME * added_bytes
     return len(value.data) > size_bytes_max
 
 

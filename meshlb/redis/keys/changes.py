@@ -1,8 +1,9 @@
-"""Commands on keys as pure functions, from what a key holds to its new content and a reply.
+"""Redis commands as pure functions, from a key's content to its new content and a reply.
 
-A request becomes a `CommandPlan`, with one *step* (`KeyEdit`) for each key. For example, the step
-of `INCR hits` turns `Document(b"41")` into a `KeyOutcome` with `Document(b"42")` and the reply 42.
-Consensus may run a step several times, so it must not read a clock: the time is passed in.
+A request becomes a `CommandPlan`, with one step (a `KeyEdit`) for each key that it uses. A
+`Document` is a key's content with its expiry. For example, the step of `INCR hits` turns
+`Document(b"41")` into a `KeyOutcome` with `Document(b"42")` and the reply 42. Consensus may run a
+step several times, so the step must not read a clock: the time is passed in.
 """
 
 from abc import ABC, abstractmethod
@@ -24,7 +25,7 @@ from meshlb.redis.turns import Pending
 class CommandError(MeshlbError):
     """The client has asked for something impossible; nothing was changed.
 
-    The text is the reply, and begins with the code that programs check.
+    The message is the error reply, and begins with the code that clients check, such as `ERR`.
     """
 
 
@@ -36,7 +37,11 @@ class SeveralKeysError(CommandError):
 
 
 DELETED_BY_NAME: Final = "deleted by name"
-"""The event of `DEL`, even if the key had no value. It is for the store, not for subscribers."""
+"""An internal event, which `DEL` emits even if the key had no value. Subscribers do not get it.
+
+It makes the store delete a value that is only hidden because it seems to have expired; see
+`SharedValues.delete_hidden`.
+"""
 
 
 class KeyOutcome(NamedTuple):
@@ -49,19 +54,20 @@ class KeyOutcome(NamedTuple):
     """
     reply: Reply
     events: Sequence[str | Publication] = ()
-    """Notifications for subscribers: events of the key, and messages published by a script."""
+    """Notifications for subscribers: keyspace events such as "del", and a script's messages."""
 
 
 KeyChange: TypeAlias = Callable[[Document | None, int], KeyOutcome]
-"""Computes a command on one key, from what the key holds and the wall clock in milliseconds.
+"""A function that applies a command to one key, given the key's document and the time.
 
-The clock counts from 1970. The function may be called several times. It raises `CommandError`, or
-`MissingError` to be retried once the missing parts are loaded. Either way, it has changed nothing.
+The document is None if the key does not exist. The time is in milliseconds since 1970. The function
+may be called several times. It may raise a `CommandError`, or a `MissingError` to be retried once
+the missing parts of a large key are loaded. Either way, it has changed nothing.
 """
 
 
 class KeyEdit(NamedTuple):
-    """One key, and what a command does to it."""
+    """One step of a command: a key, and what the command does to that key."""
 
     key: bytes
     change: KeyChange
@@ -78,7 +84,7 @@ class MultiKeyChange(NamedTuple):
     keys: Sequence[bytes]
     """The keys that the command names; it may use others as well."""
     run: Callable[[Any], Awaitable[Reply]]
-    """Runs the command within a transaction; its argument is the transaction's `Keyspace`."""
+    """A function that runs the command in a transaction, given the transaction's `Keyspace`."""
 
 
 def first(replies: Sequence[Reply]) -> Reply:
@@ -91,13 +97,14 @@ class CommandPlan(NamedTuple):
 
     steps: Sequence[KeyEdit]
     reply: Callable[[Sequence[Reply]], Reply] = first
+    """A function that builds the client's reply from the replies of the steps."""
     may_overlap: bool = False
     """Whether the command changes nothing except, perhaps, the expiry.
 
-    Such requests run at the same time if one client sends them without waiting for the replies.
+    If a client pipelines such requests, they run concurrently.
     """
     takes_all: bool = False
-    """Whether the command goes through all elements of its key."""
+    """Whether the command iterates over all elements of its key, as HGETALL does."""
     published: Sequence[Publication] = ()
     """Messages that are published once all steps are done."""
     several: MultiKeyChange | None = None
@@ -106,20 +113,25 @@ class CommandPlan(NamedTuple):
     @property
     def keys(self) -> Sequence[bytes]:
         """All keys that the command names, without repetition."""
-        more = self.several.keys if self.several else ()
-        return [*dict.fromkeys([*(key for key, _ in self.steps), *more])]
+        transaction_keys = self.several.keys if self.several else ()
+        return [*dict.fromkeys([*(key for key, _ in self.steps), *transaction_keys])]
 
 
 def on_several(keys: Sequence[bytes], run: Callable[[Any], Awaitable[Reply]]) -> CommandPlan:
-    """Return a plan that always needs a transaction; see `MultiKeyChange`."""
+    """Return a plan that always needs a transaction; see `MultiKeyChange`.
+
+    Its step, on the first of `keys` if there is one, is a placeholder that only raises
+    `SeveralKeysError`.
+    """
     return CommandPlan(
         [KeyEdit(key, several_keys) for key in keys[:1]], several=MultiKeyChange(keys, run)
     )
 
 
 EXPIRY_SLACK_MS: Final = 60_000
+"""The longest extension of a key's expiry that may be skipped; see `with_expiry`."""
 EXPIRY_SLACK_DIVISOR: Final = 1_000
-"""An expiry stays if it would move by at most a minute and a thousandth of the time left."""
+"""An extension is skipped only if it is also at most the new TTL divided by this number."""
 
 SYNTAX: Final = "ERR syntax error"
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -130,10 +142,10 @@ E = TypeVar("E", Fields, Members, Scores, Items)
 
 
 def content_of(document: Document | None, kind: type[C]) -> C | None:
-    """Return the content of a document, which must be of one kind; None without a document.
+    """Return the content of `document`, which must be of the type `kind`; None for no document.
 
     Raises:
-        CommandError: the content is of another kind.
+        CommandError: the content has another type (WRONGTYPE).
     """
     if document is None:
         return None
@@ -148,17 +160,17 @@ def with_content(document: Document | None, content: Content) -> Document:
 
 
 def with_expiry(document: Document, at_ms: int, now_ms: int, *, is_exact: bool) -> Document:
-    """Return a document with another expiry, or the same object if the expiry is nearly the same.
+    """Return a document that expires at `at_ms`, or the same object if that is barely later.
 
-    Applications renew a session with each request of its user, and a page causes many of them. To
+    Applications renew a session with each request of its user, and a page causes many requests. To
     write a slightly later expiry each time would cost several times as much as a read.
 
     Args:
-        is_exact: whether the client has specified that time itself.
+        is_exact: whether the client has specified that time itself, so that no slack is allowed.
     """
-    later_ms = at_ms - document.expires_at_ms
+    extension_ms = at_ms - document.expires_at_ms
     slack_ms = 0 if is_exact else min(EXPIRY_SLACK_MS, (at_ms - now_ms) // EXPIRY_SLACK_DIVISOR)
-    if document.expires_at_ms and 0 <= later_ms <= slack_ms:
+    if document.expires_at_ms and 0 <= extension_ms <= slack_ms:
         return document
     return Document(document.content, at_ms)
 
@@ -173,7 +185,7 @@ def retry_until_loaded(work: Callable[[], T]) -> Generator[MissingError, None, T
 
 
 class SteppedChange(ABC):
-    """A change that may take long, and so is done in steps."""
+    """A `KeyChange` that may take long, such as a script, and so runs as a pausable generator."""
 
     @abstractmethod
     def steps(
@@ -182,7 +194,8 @@ class SteppedChange(ABC):
         """Apply the change, and return its outcome.
 
         Yields:
-            None after each step; before a step, whatever is missing or has to be waited for.
+            None where the work may be paused; a `MissingError` if parts of the key have to be
+                loaded first; or a `Pending` that has to be waited for.
         """
 
     def __call__(self, document: Document | None, now_ms: int) -> KeyOutcome:
@@ -194,7 +207,8 @@ def steps_of(
     change: KeyChange, document: Document | None, now_ms: int
 ) -> Generator[MissingError | Pending | None, None, KeyOutcome]:
     """Wrap any change as a generator like `SteppedChange.steps`; most finish without yielding."""
-    if type(change) is not FunctionType and isinstance(change, SteppedChange):  # An ABC is slow.
+    # Most changes are plain functions. Test that first, because `isinstance` is slow with an ABC.
+    if type(change) is not FunctionType and isinstance(change, SteppedChange):
         return change.steps(document, now_ms)
     return retry_until_loaded(partial(change, document, now_ms))
 
@@ -217,10 +231,10 @@ class CombinedChange(SteppedChange):
         """Apply one change after the other, and return their combined outcome."""
         replies: list[Reply] = []
         events: list[str | Publication] = []
-        for each in self._changes:
+        for change in self._changes:
             try:
-                outcome = yield from steps_of(each, document, now_ms)
-            except SeveralKeysError:
+                outcome = yield from steps_of(change, document, now_ms)
+            except SeveralKeysError:  # This is no error reply: the caller needs a transaction.
                 raise
             except CommandError as error:
                 outcome = KeyOutcome(document, ErrorReply(error))
@@ -234,7 +248,10 @@ class CombinedChange(SteppedChange):
 
 
 def looking(key: bytes, change: KeyChange, *, takes_all: bool = False) -> CommandPlan:
-    """Return a plan that answers from what `key` holds; `change` must not change it."""
+    """Return a plan for a command that only reads `key`; `change` must not modify the document.
+
+    `takes_all` says whether the command iterates over all elements of the key.
+    """
     return CommandPlan([KeyEdit(key, change)], may_overlap=True, takes_all=takes_all)
 
 
@@ -242,19 +259,22 @@ Preload: TypeAlias = Iterable[bytes] | None
 """The elements of a large key to load before a command runs; None for all of them."""
 
 ON_DEMAND: Final[Preload] = ()
-"""Preloads nothing, for a command that loads the few elements that it needs."""
+"""No preloading, for a command that itself loads the few elements that it needs."""
 
 
 def read_plan(
-    key: bytes, empty: C, answer: Callable[[C], Reply], preload: Preload = None
+    key: bytes, empty: C, make_reply: Callable[[C], Reply], preload: Preload = None
 ) -> CommandPlan:
-    """Return a plan that answers from the content of `key`, or from `empty` if there is none."""
+    """Return a plan whose reply is the result of `make_reply` for the content of `key`.
+
+    `empty` is used as the content if the key does not exist. An existing key must have its type.
+    """
 
     def change(document: Document | None, now_ms: int) -> KeyOutcome:
         content = content_of(document, type(empty))
         if isinstance(content, Elements):
             content.load(preload)
-        return KeyOutcome(document, answer(empty if content is None else content))
+        return KeyOutcome(document, make_reply(empty if content is None else content))
 
     return looking(key, change, takes_all=preload is None)
 
@@ -266,10 +286,15 @@ def write_plan(
     *events: str,
     preload: Preload = None,
 ) -> CommandPlan:
-    """Return a plan that applies `change` to the elements of `key`; an empty key is deleted.
+    """Return a plan that applies `change` to the elements of `key`.
 
-    `change` returns whether it has changed something, and the reply. If it raises an error, it must
-    do so before it changes anything.
+    As in Redis, a key that is left without elements is deleted.
+
+    Args:
+        kind: the type that the key must have; a missing key starts as an empty one.
+        change: modifies the elements in place, and returns (whether it has changed something, the
+            reply). If it raises an error, it must do so before it changes anything.
+        events: the keyspace events to publish if something was changed.
     """
 
     def change_key(document: Document | None, now_ms: int) -> KeyOutcome:

@@ -1,8 +1,11 @@
-"""What a key holds for Redis clients (a string, a hash, a set), and its form in the store.
+"""The content of a Redis key (a string, a hash, a set, …), and its encoding as a stored value.
 
-A stored *document* is a msgpack list of the format's version, a letter for the type, and the
-content: `[1, "s", b"hello"]` is a string, `[1, "h", {b"name": b"Ada"}]` a hash. Large keys are
-*divided* into parts (see `elements`); they and their parts have a version of their own.
+A `Document` is a key's content together with its expiry. It is stored as a msgpack list of the
+format's version, a letter for the type, and the content: `[1, "s", b"hello"]` is a string, and
+`[1, "h", {b"name": b"Ada"}]` is a hash.
+
+A large key is divided: most of its elements are in parts, which are separate values (see
+`elements`). Divided keys and their parts have a format version of their own.
 """
 
 from collections.abc import Callable, Iterable
@@ -22,23 +25,31 @@ from meshlb.redis.keys.stream import Chunk, Entry, EntryId, EntryStream
 from meshlb.wire.values import is_past
 
 VERSION: Final = 1
-"""The version of the encoding; a later release's version is refused with an error that says so."""
+"""The format version of most documents.
+
+A version that this release does not know is refused, with an error that asks for an upgraded node.
+"""
 
 OF_LISTS: Final = 3
-"""The version for lists. Releases up to 0.1.0 report that they cannot read it, and leave it
-unchanged."""
+"""The format version of lists without parts.
+
+Releases up to 0.1.0 report that they cannot read such a value, and leave it unchanged.
+"""
 
 WITH_GAPS: Final = 3
-"""The version for streams with deleted entries. Releases up to 0.2.0.dev0 leave these unchanged,
-too."""
+"""The format version of streams with deleted entries.
+
+Releases up to 0.2.0.dev0 cannot read such a value, and leave it unchanged.
+"""
 
 DIVIDED: Final = 2
-"""Version of divided elements, and of their parts."""
+"""The format version of divided hashes, sets, sorted sets and lists, and of their parts."""
 
 PART_LETTER: Final = "p"
+"""The letter that marks a stored value as a part, in place of a type's letter."""
 
 ELEMENTS_MAX: Final = 65_536
-"""Fields of a hash, or members of a set, in one value: all of them are read and written at once."""
+"""The most elements in one stored value, because all of them are read and written at once."""
 
 
 class DocumentError(MeshlbError):
@@ -54,19 +65,19 @@ class Members(Elements[None]):
 
 
 Content: TypeAlias = bytes | Fields | Members | Scores | Items | EntryStream
-"""The content of a key; bytes are a string.
+"""The content of a key; `bytes` is a Redis string.
 
-A hash, set or list is never empty. Commands change its elements in place: each decoded value has a
-content of its own.
+A hash, set or list is never empty. Commands may change its elements in place, because each call of
+`decode` builds a new content object.
 """
 
 
 class Document(NamedTuple):
-    """What a key holds."""
+    """The content of a Redis key, and its expiry."""
 
     content: Content
     expires_at_ms: int = 0
-    """Wall clock, milliseconds since 1970; 0 for never."""
+    """The time of expiry, in milliseconds since 1970; 0 if the key does not expire."""
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the key has expired, so that it no longer exists for clients."""
@@ -74,29 +85,40 @@ class Document(NamedTuple):
 
 
 def type_name(content: Content) -> str:
-    """Return the name that Redis has for the type."""
+    """Return Redis' name for the type of `content`, such as "zset"."""
     return _FORMS[type(content)].name
 
 
 def encode(document: Document) -> Value:
-    """Return the document as it is stored."""
+    """Return the value in which `document` is stored.
+
+    Raises:
+        DocumentError: the value would have too many elements or bytes.
+    """
     content = document.content
-    form = _FORMS[type(content)]
+    codec = _FORMS[type(content)]
     if type(content) is bytes:
-        return _value([form.version, form.letter, content], document.expires_at_ms)
+        return _value([codec.version, codec.letter, content], document.expires_at_ms)
+
+    # The value of a divided key has only the list of its parts, and whatever is not in them.
     if isinstance(content, Elements) and content.division is not None:
-        own, gone = content.differing()
-        largest = max(len(own), len(gone))
-        packed = [DIVIDED, form.letter, [len(content), *content.parts, form.pack(own), gone]]
+        inline, deleted = content.differing()
+        longest_length = max(len(inline), len(deleted))
+        packed = [
+            DIVIDED,
+            codec.letter,
+            [len(content), *content.parts, codec.pack(inline), deleted],
+        ]
     elif isinstance(content, Items) and content.parts.names:
-        largest = max(len(content.left), len(content.right))
-        packed = [DIVIDED, form.letter, [content.left, *content.parts, content.right]]
+        longest_length = max(len(content.left), len(content.right))
+        packed = [DIVIDED, codec.letter, [content.left, *content.parts, content.right]]
     else:
-        largest = len(content) if isinstance(content, Elements | Items) else 0
-        version = WITH_GAPS if isinstance(content, EntryStream) and content.gone else form.version
-        packed = [version, form.letter, form.pack(content)]
-    if largest > ELEMENTS_MAX:
-        raise DocumentError(f"ERR a {form.name} may have at most {ELEMENTS_MAX} elements")
+        longest_length = len(content) if isinstance(content, Elements | Items) else 0
+        version = WITH_GAPS if isinstance(content, EntryStream) and content.gone else codec.version
+        packed = [version, codec.letter, codec.pack(content)]
+
+    if longest_length > ELEMENTS_MAX:  # `decode` would refuse such an array or map.
+        raise DocumentError(f"ERR a {codec.name} may have at most {ELEMENTS_MAX} elements")
     return _value(packed, document.expires_at_ms)
 
 
@@ -109,7 +131,7 @@ def _value(packed: list[Any], expires_at_ms: int = 0) -> Value:
 
 def decode(
     value: Value,
-    find: Find = lambda name: None,
+    find_part: Find = lambda name: None,
     find_ranking: Callable[[], Ranking] = Ranking,
     *,
     blocks_loop: bool = False,
@@ -118,32 +140,39 @@ def decode(
 
     Args:
         value: the stored form.
-        find: returns the content of a part if it is in memory.
-        find_ranking: returns the cached order of the elements.
+        find_part: returns the content of a part, given its name; or None if it is not in memory.
+        find_ranking: returns the cached order of the elements, for a divided sorted set.
         blocks_loop: whether the caller blocks the event loop, and so must not load many parts.
+
+    Raises:
+        DocumentError: the value is damaged, or has a format version of a later release.
     """
     try:
         version, letter, packed = _unpacked(value)
-        form = _BY_LETTER[letter]
-        if type(packed) is bytes and version == form.version and form.name == "string":
+        codec = _BY_LETTER[letter]
+        if type(packed) is bytes and version == codec.version and codec.name == "string":
             return Document(packed, value.expires_at_ms)
-        is_stream = form.name == "stream"
-        if version == form.version or (is_stream and version == WITH_GAPS):
-            content = form.unpack(packed)
+
+        # The value has all elements, or is a stream, which lists its chunks in either version.
+        is_stream = codec.name == "stream"
+        if version == codec.version or (is_stream and version == WITH_GAPS):
+            content = codec.unpack(packed)
             if isinstance(content, EntryStream):
-                content.find = find
+                content.find = find_part
             if not content and isinstance(content, (Elements, Items)):
                 raise ValueError("there is no element")
             return Document(content, value.expires_at_ms)
-        if version == DIVIDED and form.name == "list":
-            left, names, counts, right = packed
-            items = _unpack_items(left).divide(ItemParts(names, counts), right, find)
+
+        # The value refers to parts. The fields are in the order in which `encode` writes them.
+        if version == DIVIDED and codec.name == "list":
+            left, part_names, counts, right = packed
+            items = _unpack_items(left).divide(ItemParts(part_names, counts), right, find_part)
             return Document(items, value.expires_at_ms)
         if version == DIVIDED:
-            count, firsts, names, own, gone = packed
-            content = form.unpack(own)
+            count, range_starts, part_names, inline, deleted = packed
+            content = codec.unpack(inline)
             if isinstance(content, Elements):
-                division = Division(PartList(firsts, names), find, gone)
+                division = Division(PartList(range_starts, part_names), find_part, deleted)
                 division.blocks_loop = blocks_loop
                 content.divide(division, count)
                 if isinstance(content, Scores):
@@ -163,7 +192,7 @@ def _unpacked(value: Value) -> Any:
 
 
 def encode_part(owner: bytes, content: PartContent) -> Value:
-    """Return a part of the elements of the key `owner`, as it is stored."""
+    """Return the value in which a part is stored; `owner` is the key that it belongs to."""
     return _value([DIVIDED, PART_LETTER, [owner, dict(content)]])
 
 
@@ -180,10 +209,12 @@ def decode_part(value: Value) -> tuple[bytes, PartContent]:
 
 @dataclass(frozen=True, slots=True)
 class _Form:
-    """How the content of one type is packed."""
+    """How the content of one Redis type is converted to and from what msgpack can store."""
 
     name: str
+    """Redis' name for the type."""
     letter: str
+    """The letter that marks the type in a stored value."""
     pack: Callable[[Any], Any]
     unpack: Callable[[Any], Content]
     version: int = VERSION
@@ -223,21 +254,27 @@ def _unpack_items(packed: Any) -> Items:
 def _pack_stream(stream: EntryStream) -> list[Any]:
     chunks = [[*chunk.first, chunk.entries, chunk.expires_at_s] for chunk in stream.chunks]
     tail = [[*entry.id, list(entry.fields)] for entry in stream.tail]
-    gone = [number for each in stream.gone for number in each]
+    deleted_ids = [half for entry_id in stream.gone for half in entry_id]
     packed = [stream.uid, *stream.last, stream.trimmed, chunks, tail]
-    return [*packed, gone] if gone else packed
+    # Only the format version `WITH_GAPS` has the additional field.
+    return [*packed, deleted_ids] if deleted_ids else packed
 
 
 def _unpack_stream(packed: Any) -> EntryStream:
-    uid, ms, number, trimmed, chunks, tail, *more = packed
-    gone = more[0] if more else ()  # Pairs of milliseconds and sequence number.
+    uid, ms, sequence, trimmed, chunks, tail, *optional_fields = packed
+    deleted_ids = (
+        optional_fields[0] if optional_fields else ()
+    )  # A flat list that alternates milliseconds and sequence number.
     return EntryStream(
         _unpack_string(uid),
-        EntryId(int(ms), int(number)),
+        EntryId(int(ms), int(sequence)),
         int(trimmed),
-        [Chunk(EntryId(ms, number), *others) for ms, number, *others in chunks],
-        [Entry(EntryId(ms, number), fields) for ms, number, fields in tail],
-        starmap(EntryId, zip(gone[::2], gone[1::2], strict=True)),
+        [
+            Chunk(EntryId(ms, sequence), *count_and_expiry)
+            for ms, sequence, *count_and_expiry in chunks
+        ],
+        [Entry(EntryId(ms, sequence), fields) for ms, sequence, fields in tail],
+        starmap(EntryId, zip(deleted_ids[::2], deleted_ids[1::2], strict=True)),
     )
 
 

@@ -1,13 +1,14 @@
 """The elements of a hash, set or sorted set, which may be many more than fit into one value.
 
-A key with few elements has them all in its value. Once they take more than `OWN_BYTES_MAX`, most of
-them move to *parts*: separate values that are never changed. The value of the key then has the list
-of its parts, and the differences from them. So a change reads one part and writes little, however
-many elements there are. Each part has a range of *places*, which are hashes of elements.
+A key with few elements has them all inline, in its own value. Once they take more than
+`OWN_BYTES_MAX`, the key is divided: most elements move to parts, which are separate values that are
+never changed. Each part covers a range of the CRC-32 hashes of element names. The key's value then
+has the list of its parts, and the differences from them. So a change reads one part and writes
+little, however many elements there are.
 
-Suppose a part has `a=1, b=2`. After `HSET key a 5` and `HDEL key b` the part is unchanged, and the
-key's value has `a=5` as its *own* element, and `b` as *gone*. When such differences grow too large,
-`plan_parts` merges them into new parts; the caller stores these, and calls `adopt_parts`.
+Suppose a part has `a=1, b=2`. After `HSET key a 5` and `HDEL key b` the part is unchanged. The
+key's value has `a=5` as an inline element, and lists `b` as deleted. When such differences grow too
+large, `plan_parts` merges them into new parts; the caller stores these, and calls `adopt_parts`.
 """
 
 from bisect import bisect_right
@@ -17,64 +18,71 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeAlias, TypeVar
 from zlib import crc32
 
 OWN_BYTES_MAX: Final = 16 * 1024
-"""Size of the elements in the value itself: each change sends all of them to the other members.
+"""The size that the elements in the key's own value may reach before they move to parts.
 
-Beyond it they move to parts.
+It is small because each change sends the whole value to the other cluster members.
 """
 
 PART_BYTES_MAX: Final = 16 * 1024
-"""Size of the elements in one part: a change of one element reads all of them.
+"""The size of the elements in one part. A change of one element reads its whole part.
 
 A single element may be larger.
 """
 
 PARTS_MAX: Final = 4_096
-"""Parts of one key: their list is written with each change. A change that needs more is refused."""
+"""The most parts of one key; a change that needs more is refused.
+
+The list of the parts is written with each change of the key.
+"""
 
 PART_BYTES_LISTED: Final = 16
-"""Size of a part's entry in that list."""
+"""The size of one part's entry in the list of a key's parts."""
 
 PARTS_AT_ONCE_MAX: Final = 16
 """The most parts that are processed in one go; work on more is split into time slices."""
 
 PARTS_JOINED_MAX: Final = 16
-"""Parts whose elements are sorted together when new parts are made of them."""
+"""The most adjacent parts that are merged, sorted and split again in one go during a rewrite."""
 
 PLACES: Final = 2**32
-"""Number of possible hashes."""
+"""The number of possible CRC-32 hashes."""
 
 DRAWS_MAX: Final = 1_000
-"""Random draws from parts to find an element that still exists.
+"""The most random draws from parts in search of an element that still exists.
 
 After that, all elements are loaded.
 """
 
 ELEMENT_BYTES: Final = 4
-"""Approximate overhead of an element, in addition to its text."""
+"""The approximate storage overhead of an element, in addition to its name and value."""
 
 V = TypeVar("V")
 Content: TypeAlias = Mapping[Any, Any]
-"""The content of a part: elements, or the items of a list by their numbers."""
+"""The content of a part: values by element name, or list items or stream entries by index."""
 
 Find: TypeAlias = Callable[[bytes], Content | None]
-"""Returns the content of the part with a name, or None if it is not loaded."""
+"""A function that returns a part's content, given its name; or None if it is not in memory."""
 
 _ABSENT: Final = object()
 
 
 class PartList(NamedTuple):
-    """The parts of a key, in the order of their places."""
+    """The parts of a key, in the order of their hash ranges."""
 
     firsts: Sequence[int]
     """The lowest CRC-32 of each part, starting with 0: `[0, 2**31]` stands for two equal ranges."""
     names: Sequence[bytes]
+    """The name of each part: a random id, from which the key that stores the part is derived."""
 
 
 UNDIVIDED: Final = PartList((), ())
 
 
 class MissingError(Exception):
-    """A command needs parts that are not loaded, or long work; it has changed nothing yet."""
+    """A command cannot continue until parts are loaded, or some long work is done.
+
+    The command has changed nothing yet. Its caller provides what is missing, and retries it.
+    """
 
     def __init__(
         self,
@@ -82,9 +90,13 @@ class MissingError(Exception):
         others: Iterable[bytes] = (),
         work: Generator[None, None, None] | None = None,
     ) -> None:
-        """`parts` names the missing parts; `others` names all of the key's, for prefetching.
+        """Record what the command needs.
 
-        If `work` is given, the caller runs it in time slices instead of fetching parts.
+        Args:
+            parts: the names of the missing parts.
+            others: the names of all parts of the key, for prefetching.
+            work: if given, a generator that the caller runs in time slices instead of fetching
+                parts.
         """
         super().__init__()
         self.parts = parts
@@ -93,26 +105,27 @@ class MissingError(Exception):
 
 
 def contents_of(
-    parts: Iterable[bytes], find: Find, others: Sequence[bytes]
+    parts: Iterable[bytes], find_part: Find, all_parts: Sequence[bytes]
 ) -> dict[bytes, Content]:
-    """Return the contents of the parts with these names; `others` are all parts of the key.
+    """Return the contents of the parts with the names `parts`, by name.
 
     Raises:
-        MissingError: some of them are not loaded.
+        MissingError: some of them are not in memory. The error passes on `all_parts`, the names of
+            all parts of the key, for prefetching.
     """
-    found = {part: find(part) for part in parts}
+    found = {part: find_part(part) for part in parts}
     if missing := [part for part, content in found.items() if content is None]:
-        raise MissingError(missing, others)
+        raise MissingError(missing, all_parts)
     return {part: content for part, content in found.items() if content is not None}
 
 
 class Rewriting(NamedTuple):
-    """New parts that replace others once they are stored."""
+    """New parts for a key, which replace some of its parts once they are stored."""
 
     before: PartList
-    """All parts of the key, as they must be before the change."""
+    """All parts of the key before the rewrite, which applies only while the key still has these."""
     after: PartList
-    """All parts of the key after the change."""
+    """All parts of the key after the rewrite."""
     contents: Mapping[bytes, Content]
     """Contents of the new parts, by their names."""
     settled: Sequence[bytes]
@@ -120,29 +133,30 @@ class Rewriting(NamedTuple):
 
 
 class Division:
-    """How elements are divided among parts."""
+    """The parts of a divided key, and what one command has loaded from them so far."""
 
     __slots__ = ("blocks_loop", "find", "gone", "is_whole", "loaded", "parts")
 
     def __init__(self, parts: PartList, find: Find, gone: Iterable[bytes] = ()) -> None:
-        """`gone` are elements that were deleted, although parts still have them."""
+        """Start with nothing loaded. `gone` names deleted elements that are still in parts."""
         self.parts = parts
         self.find = find
         self.gone = set(gone)
+        """The names of deleted elements that are still in parts, and have not been loaded."""
         self.loaded: dict[bytes, Any] = {}
         """The elements loaded from parts so far, with the values that are stored there."""
         self.is_whole = False
         """Whether all elements were loaded."""
         self.blocks_loop = False
-        """Whether the caller blocks the event loop, so that loading many parts has to wait."""
+        """Whether the caller blocks the event loop, so that only a task may load many parts."""
 
     def part_of(self, element: bytes) -> bytes:
         """Return the name of the only part that may have `element`."""
         return self.parts.names[self.number_at(crc32(element))]
 
-    def number_at(self, place: int) -> int:
-        """Return the index of the part whose range contains the hash `place`."""
-        return bisect_right(self.parts.firsts, place) - 1
+    def number_at(self, element_hash: int) -> int:
+        """Return the index of the part whose range contains the hash `element_hash`."""
+        return bisect_right(self.parts.firsts, element_hash) - 1
 
     def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
         """Return the contents of the parts with these names."""
@@ -150,23 +164,24 @@ class Division:
 
 
 class Elements(dict[bytes, V], Generic[V]):
-    """Elements by their names. Some may be in parts that are not loaded; the length counts all.
+    """A dict of a key's elements by their names, of which some may be in parts and not loaded.
 
-    Elements have to be loaded with `load` before they are used. An operation that needs parts which
-    are not loaded raises a `MissingError`, and changes nothing.
+    `len` counts all elements. The other dict operations see only the inline and the loaded ones, so
+    call `load` for an element before using it. A method that needs parts which are not in memory
+    raises a `MissingError`, and changes nothing.
     """
 
     division: Division | None = None
-    """None if the value of the key has all elements."""
+    """The key's parts; None if all elements are inline, in the value of the key."""
     _elsewhere = 0
-    """Number of elements that are only in parts."""
+    """The number of elements that exist only in parts, and are not in this dict yet."""
 
     def __len__(self) -> int:
         return super().__len__() + self._elsewhere
 
     @property
     def count_here(self) -> int:
-        """Number of elements that were loaded, or are in the value of the key."""
+        """The number of elements in this dict: the inline ones, and those loaded from parts."""
         return super().__len__()
 
     def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
@@ -178,13 +193,17 @@ class Elements(dict[bytes, V], Generic[V]):
         """The parts that have the elements which are not in the value of the key."""
         return UNDIVIDED if self.division is None else self.division.parts
 
-    def divide(self, division: Division, count: int) -> Self:
-        """Treat these elements as differences from parts; `count` is the number of all elements."""
-        self.division, self._elsewhere = division, count - super().__len__()
+    def divide(self, division: Division, total_count: int) -> Self:
+        """Treat the elements in this dict as differences from the parts of `division`; return self.
+
+        `total_count` is the key's total number of elements.
+        """
+        self.division = division
+        self._elsewhere = total_count - super().__len__()
         return self
 
     def undivided(self) -> Self:
-        """Return the loaded elements without parts, for another key."""
+        """Return a copy of the loaded elements that refers to no parts, such as for RENAME."""
         return type(self)(self)
 
     def copied(self) -> Self:
@@ -202,34 +221,38 @@ class Elements(dict[bytes, V], Generic[V]):
     # Reading -----------------------------------------------------------------------------
 
     def load(self, elements: Iterable[bytes] | None = None) -> None:
-        """Load these elements, as far as they exist; without an argument, load all."""
+        """Load the named `elements` from their parts, if they exist; with None, load all."""
         division = self.division
         if division is None or division.is_whole:
             return
         if elements is None:
             self._load_all(division)
             return
-        places = {name: division.part_of(name) for name in elements if name not in division.loaded}
-        contents = division.contents(set(places.values()))
-        for name, part in places.items():
+        part_by_element = {
+            name: division.part_of(name) for name in elements if name not in division.loaded
+        }
+        contents = division.contents(set(part_by_element.values()))
+        for name, part in part_by_element.items():
             if name in contents[part]:
                 self._load_one(division, name, contents[part][name])
 
     def _load_one(self, division: Division, name: bytes, value: V) -> None:
+        """Note a part's `value` for `name`; add it unless the element is deleted or inline."""
         division.loaded[name] = value
         if name in division.gone:
             # From now on the deletion shows as "loaded, but not in this dict"; see `removed`.
             division.gone.remove(name)
-        elif name not in self:
+        elif name not in self:  # An inline value is newer than the one in the part.
             super().__setitem__(name, value)
             self._elsewhere -= 1
 
     def _load_all(self, division: Division) -> None:
         parts = division.parts.names
         if division.blocks_loop and len(parts) > PARTS_AT_ONCE_MAX:
-            raise MissingError(parts)
+            raise MissingError(parts)  # The caller retries in a task, even if they are in memory.
         for content in division.contents(parts).values():
             names = content.keys()
+            # If no element of this part is inline, deleted or loaded, add all of them in bulk.
             # An element that was loaded and then deleted is only in `loaded`.
             if all(map(names.isdisjoint, (self.keys(), division.gone, division.loaded.keys()))):
                 self.update(content)
@@ -242,181 +265,222 @@ class Elements(dict[bytes, V], Generic[V]):
         self._elsewhere = 0
 
     def confirm_count(self) -> None:
-        """Load all elements if the count says that the parts have no further ones.
+        """Load all elements, which corrects the count, if it says that the parts have no more.
 
-        Releases up to 0.8.0 could store too low a count. The key must not be deleted for that.
+        Releases up to 0.8.0 could store too low a count. A key that only seems to be empty must not
+        be deleted.
         """
         if self._elsewhere <= 0:
             self.load()
 
     def look_up(self, elements: Iterable[bytes]) -> dict[bytes, V | None]:
-        """Return the values of these elements without loading them; None for missing ones."""
+        """Return the values of the named `elements`, without adding them to this dict.
+
+        The value is None for an element that does not exist.
+        """
         found: dict[bytes, V | None] = {name: self.get(name) for name in elements}
         division = self.division
         if division is not None:
-            places = {
+            # Only elements that are not inline, deleted or loaded have to be read from parts.
+            part_by_element = {
                 name: division.part_of(name)
                 for name in found
                 if not (name in self or name in division.gone or name in division.loaded)
             }
-            contents = division.contents({*places.values()})
-            found.update((name, contents[part].get(name)) for name, part in places.items())
+            contents = division.contents({*part_by_element.values()})
+            found.update((name, contents[part].get(name)) for name, part in part_by_element.items())
         return found
 
     def removed(self) -> set[bytes]:
-        """Return the elements that were deleted, although parts still have them."""
+        """Return the names of the elements that were deleted, although parts still have them."""
         division = self.division
-        return set() if division is None else division.gone | (division.loaded.keys() - self.keys())
+        if division is None:
+            return set()
+        return division.gone | (division.loaded.keys() - self.keys())
 
-    def near(self, place: int) -> tuple[dict[bytes, V], int]:
-        """Return one part's elements from the hash `place` on, and the next part's first hash."""
+    def near(self, start_hash: int) -> tuple[dict[bytes, V], int]:
+        """Return one page for HSCAN and similar commands, as (elements, next hash).
+
+        The page has the elements from the hash `start_hash` to the end of the part that covers this
+        hash. The next hash is where the following part begins, or `PLACES` after the last part. A
+        key without parts is a single page.
+        """
         division = self.division
         found: dict[bytes, V] = {}
-        end = PLACES
+        end_hash = PLACES
         if division is not None:
-            number = division.number_at(place)
-            (content,) = division.contents([division.parts.names[number]]).values()
-            known = division.loaded.keys() | division.gone
-            found.update((name, content[name]) for name in content if name not in known)
-            end = [*division.parts.firsts, PLACES][number + 1]
-        found.update((name, value) for name, value in self.items() if crc32(name) < end)
-        return {name: found[name] for name in found if crc32(name) >= place}, end
+            part_index = division.number_at(start_hash)
+            (content,) = division.contents([division.parts.names[part_index]]).values()
+            # Loaded elements are taken from this dict below, which has their current values.
+            loaded_or_deleted = division.loaded.keys() | division.gone
+            found.update((name, content[name]) for name in content if name not in loaded_or_deleted)
+            end_hash = [*division.parts.firsts, PLACES][part_index + 1]
+        found.update((name, value) for name, value in self.items() if crc32(name) < end_hash)
+        return {name: found[name] for name in found if crc32(name) >= start_hash}, end_hash
 
-    def drawn(self, chance: Random) -> bytes:
-        """Return a random element, each with about the same probability; there has to be one."""
+    def drawn(self, rng: Random) -> bytes:
+        """Return the name of a random element, each with about the same probability.
+
+        There must be at least one element.
+        """
         division = self.division
-        if division is None or chance.randrange(len(self)) < self.count_here:
-            return chance.choice([*self])
+        # Draw from this dict in proportion to its share of all elements.
+        if division is None or rng.randrange(len(self)) < self.count_here:
+            return rng.choice([*self])
+        # Otherwise draw from a random part, until the element is neither in this dict nor deleted.
         for _ in range(DRAWS_MAX):
-            part = division.parts.names[division.number_at(chance.randrange(PLACES))]
+            part = division.parts.names[division.number_at(rng.randrange(PLACES))]
             (content,) = division.contents([part]).values()
-            name: bytes = chance.choice([*content])
+            name: bytes = rng.choice([*content])
             if not (name in self or name in division.gone or name in division.loaded):
                 return name
         self.load()
-        return chance.choice([*self])
+        return rng.choice([*self])
 
     # Writing -----------------------------------------------------------------------------
 
     def differing(self) -> tuple[dict[bytes, V], list[bytes]]:
         """Return the differences from the parts: (added or changed elements, deleted names)."""
-        own = dict(self)
+        inline = dict(self)
         if self.division is None:
-            return own, []
+            return inline, []
+        # A loaded element that still has the value from its part need not be stored inline.
         for name, value in self.division.loaded.items():
-            if own.get(name, _ABSENT) == value:
-                del own[name]
-        return own, sorted(self.removed())
+            if inline.get(name, _ABSENT) == value:
+                del inline[name]
+        return inline, sorted(self.removed())
 
     def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, Rewriting]:
         """Build replacements for the parts with the most pending changes, to shrink the value.
 
-        Yields after each part.
+        Nothing is stored or changed yet. The generator yields at each part, so that it can be
+        paused. `new_name` returns a unique name for a new part.
         """
-        own, gone = self.differing()
+        inline, deleted = self.differing()
+        # A key without parts is treated as having one empty part, which covers all hashes.
         division = self.division or Division(PartList([0], [b""]), lambda name: {})
-        differing: dict[bytes, list[bytes]] = {}
-        for name in (*own, *gone):
-            differing.setdefault(division.part_of(name), []).append(name)
-        chosen = _most_differing(differing, own)
-        contents: dict[bytes, dict[bytes, Any]] = {}
-        for part, former in division.contents(chosen).items():
+        changed_by_part: dict[bytes, list[bytes]] = {}
+        for name in (*inline, *deleted):
+            changed_by_part.setdefault(division.part_of(name), []).append(name)
+        parts_to_rewrite = _most_differing(changed_by_part, inline)
+
+        # Apply the pending changes and deletions to copies of those parts.
+        updated_contents: dict[bytes, dict[bytes, Any]] = {}
+        for part, old_content in division.contents(parts_to_rewrite).items():
             yield
-            content = contents[part] = dict(former)
-            for name in differing[part]:
-                if name in own:
-                    content[name] = own[name]
+            content = updated_contents[part] = dict(old_content)
+            for name in changed_by_part[part]:
+                if name in inline:
+                    content[name] = inline[name]
                 else:
                     content.pop(name, None)
-        starts: list[int] = []
-        parts: list[bytes] = []
-        new: dict[bytes, Content] = {}
-        run: dict[bytes, Any] = {}
-        """Elements of consecutive parts that are rewritten: a few of them become one part."""
-        first = run_parts = 0
-        firsts, names = division.parts
-        for place, part, following in zip(firsts, names, [*names[1:], None], strict=True):
-            if part not in contents:
-                starts.append(place)
-                parts.append(part)
+
+        # Build the new list of parts. Adjacent parts that are rewritten form a group, whose
+        # elements are merged and then split again into parts of similar size.
+        new_starts: list[int] = []
+        new_names: list[bytes] = []
+        new_contents: dict[bytes, Content] = {}
+        group: dict[bytes, Any] = {}
+        group_start = group_part_count = 0
+        starts, names = division.parts
+        for range_start, part, next_part in zip(starts, names, [*names[1:], None], strict=True):
+            if part not in updated_contents:  # This part is kept as it is.
+                new_starts.append(range_start)
+                new_names.append(part)
                 continue
-            first = first if run else place
-            run.update(contents[part])
-            run_parts += 1
-            if following not in contents or run_parts == PARTS_JOINED_MAX:
-                for start, piece in _pieces(run, first):
+            group_start = group_start if group else range_start
+            group.update(updated_contents[part])
+            group_part_count += 1
+            if next_part not in updated_contents or group_part_count == PARTS_JOINED_MAX:
+                for piece_start, piece in _pieces(group, group_start):
                     yield
-                    starts.append(start)
-                    parts.append(new_name())
-                    new[parts[-1]] = piece
-                run = {}
-                run_parts = 0
-        starts[:1] = [0]  # The parts before it may have become empty.
-        settled = [name for part in chosen for name in differing[part]]
-        return Rewriting(self.parts, PartList(starts, parts), new, settled)
+                    new_starts.append(piece_start)
+                    new_names.append(new_name())
+                    new_contents[new_names[-1]] = piece
+                group = {}
+                group_part_count = 0
+
+        # The first range has to begin at 0, even if the parts before it have become empty.
+        new_starts[:1] = [0]
+        merged_elements = [name for part in parts_to_rewrite for name in changed_by_part[part]]
+        return Rewriting(self.parts, PartList(new_starts, new_names), new_contents, merged_elements)
 
     def adopt_parts(self, new: Rewriting) -> None:
-        """Use the new parts, which are stored, unless the list of parts has changed meanwhile."""
+        """Switch to the parts of `new`, which the caller has stored.
+
+        Nothing happens if the key's list of parts has changed since `plan_parts` built them.
+        """
         if new.before != self.parts:
             return
-        # An element may have been changed back meanwhile, and so differ only from the new parts.
+
+        # Another writer may have reset a merged element to its value in the old part. It is then
+        # no longer inline, but differs from the new part, so it has to be in this dict.
         self.load(new.settled)
-        former = self.division or Division(UNDIVIDED, new.contents.get)
-        division = Division(new.after, former.find)
-        for name in {*self, *former.loaded, *former.gone, *new.settled}:
-            content = new.contents.get(division.part_of(name))
-            if content is None and name in former.loaded:
-                division.loaded[name] = former.loaded[name]
-            elif content is None and name in former.gone:
+
+        # Work out again what is loaded and deleted, now relative to the new list of parts.
+        old_division = self.division or Division(UNDIVIDED, new.contents.get)
+        division = Division(new.after, old_division.find)
+        for name in {*self, *old_division.loaded, *old_division.gone, *new.settled}:
+            content = new.contents.get(division.part_of(name))  # None: its part was not rewritten.
+            if content is None and name in old_division.loaded:
+                division.loaded[name] = old_division.loaded[name]
+            elif content is None and name in old_division.gone:
                 division.gone.add(name)
             elif content is not None and name in content:
                 division.loaded[name] = content[name]
-        division.is_whole = former.is_whole or self.division is None
+        division.is_whole = old_division.is_whole or self.division is None
         self.division = division
 
 
 def _most_differing(
-    differing: Mapping[bytes, Sequence[bytes]], own: Mapping[bytes, object]
+    changed_by_part: Mapping[bytes, Sequence[bytes]], inline: Mapping[bytes, object]
 ) -> set[bytes]:
-    """Return the parts to rewrite, so that the value has room for further elements."""
+    """Return the parts to rewrite, so that the key's value shrinks to half of its size limit.
+
+    Args:
+        changed_by_part: the names of the added, changed and deleted elements of each part.
+        inline: the values of the added and changed elements, by name.
+    """
     sizes = {
-        part: sum([_size_bytes(name, own.get(name)) for name in names])
-        for part, names in differing.items()
+        part: sum([_size_bytes(name, inline.get(name)) for name in names])
+        for part, names in changed_by_part.items()
     }
-    left_bytes = sum(sizes.values())
+    remaining_bytes = sum(sizes.values())
     chosen: set[bytes] = set()
     for part in sorted(sizes, key=sizes.__getitem__, reverse=True):
-        if left_bytes <= OWN_BYTES_MAX // 2:
+        if remaining_bytes <= OWN_BYTES_MAX // 2:
             break
         chosen.add(part)
-        left_bytes -= sizes[part]
+        remaining_bytes -= sizes[part]
     return chosen
 
 
-def _pieces(elements: Mapping[bytes, V], first: int) -> Iterator[tuple[int, dict[bytes, V]]]:
+def _pieces(elements: Mapping[bytes, V], range_start: int) -> Iterator[tuple[int, dict[bytes, V]]]:
     """Split `elements` by hash into pieces of similar size; yield (start of hash range, piece).
 
-    The first piece's range starts at `first`.
+    The first piece's range starts at `range_start`.
     """
     sizes = {name: _size_bytes(name, value) for name, value in elements.items()}
-    total = sum(sizes.values())
-    piece_bytes = total / max(1, -(-total // PART_BYTES_MAX))
+    total_bytes = sum(sizes.values())
+    piece_count = max(1, -(-total_bytes // PART_BYTES_MAX))  # The double negation rounds up.
+    target_bytes = total_bytes / piece_count
     piece: dict[bytes, V] = {}
-    taken = 0
-    last = first
-    for place, name in sorted([(crc32(name), name) for name in elements]):
+    filled_bytes = 0
+    previous_hash = range_start
+    for element_hash, name in sorted([(crc32(name), name) for name in elements]):
         # Elements with the same hash have to stay in one piece.
-        if taken >= piece_bytes and place != last:
-            yield first, piece
-            first = place
+        if filled_bytes >= target_bytes and element_hash != previous_hash:
+            yield range_start, piece
+            range_start = element_hash
             piece = {}
-            taken = 0
+            filled_bytes = 0
         piece[name] = elements[name]
-        taken += sizes[name]
-        last = place
+        filled_bytes += sizes[name]
+        previous_hash = element_hash
     if piece:
-        yield first, piece
+        yield range_start, piece
 
 
 def _size_bytes(name: bytes, value: object) -> int:
+    """Estimate an element's stored size. A score, or a set member's None, counts as 8 bytes."""
     return len(name) + ELEMENT_BYTES + (len(value) if isinstance(value, bytes) else 8)

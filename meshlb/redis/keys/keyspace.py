@@ -1,16 +1,18 @@
-"""Executes the plans of commands (see `changes`) on the values that all members share.
+"""Executes Redis commands on the cluster's replicated key-value store.
 
 A `Keyspace` is one Redis database. Its number is the first byte of each stored key. It also wakes
 blocked clients and publishes keyspace notifications when keys change.
 
-A plan has one *step* for each key. The main ways to run steps are:
+A command arrives as a `CommandPlan` (see `changes`), which has one step for each key. The main ways
+to run steps are:
 
-    change, carry_out       in a task; each step is atomic on its own
-    ask                     one step, with a callback instead of a task
-    at_once                 one read, immediately, from this node's copy
-    change_at_once          independent changes of several keys, atomically
-    begin, look_at, commit  an optimistic transaction: `begin` returns a `Keyspace` on a snapshot,
-                            where steps run as usual until `commit` or `abort`
+- `Keyspace.change` runs one step, and `Keyspace.carry_out` a whole plan, in the calling task. Each
+  step is atomic on its own.
+- `Keyspace.ask` runs one step with a callback instead of a task.
+- `Keyspace.at_once` answers one read immediately, from this node's copy of the value.
+- `Keyspace.change_at_once` applies independent changes of several keys atomically.
+- `Keyspace.begin` starts an optimistic transaction, and returns a `Keyspace` on a snapshot. There,
+  `Keyspace.look_at` reads the keys, and steps run as usual until `commit` or `abort`.
 """
 
 from __future__ import annotations  # Inner functions would otherwise evaluate them at each call.
@@ -49,16 +51,16 @@ from meshlb.redis.transactions.transaction import Watched
 from meshlb.redis.turns import TaskPace, for_each
 
 STEPS_AT_A_TIME: Final = 128
-"""Keys of one command that are read or changed at the same time."""
+"""The number of one command's keys that are read or changed concurrently."""
 
 DATABASES: Final = 16
 """Redis' default number of databases."""
 
 KEYS_AT_A_TIME: Final = 500
-"""Keys that are listed before other tasks get their turn."""
+"""The number of keys that are listed in one go, before other tasks may run."""
 
 USER_KEY_BYTES_MAX: Final = KEY_BYTES_MAX - 1
-"""The first byte of a stored key is the number of its database."""
+"""The longest key of a client. The stored key is one byte longer, for the database's number."""
 
 
 class Watchers:
@@ -68,16 +70,16 @@ class Watchers:
         self.by_key: dict[bytes, set[KeyWatch]] = {}
 
     def wake(self, stored_key: bytes) -> None:
-        """Wake all that wait for a key, whose record has changed."""
+        """Wake all watches on `stored_key`, whose record in this node's store has changed."""
         for watch in self.by_key.get(stored_key, ()):
             watch.changed.set()
 
 
 class KeyWatch:
-    """Waits for changes of keys, within a `with` block.
+    """Lets a blocking command, such as BLPOP, wait for changes of keys within a `with` block.
 
     Attributes:
-        changed: set with each change; a waiter that has seen it has to replace it with a new event.
+        changed: set with each change. To wait again, the waiter has to replace it with a new event.
     """
 
     def __init__(self, watchers: Watchers, stored_keys: Sequence[bytes]) -> None:
@@ -92,14 +94,14 @@ class KeyWatch:
 
     def __exit__(self, *exception: object) -> None:
         for key in self._keys:
-            watching = self._watchers.by_key.get(key, set())
-            watching.discard(self)
-            if not watching:
+            watches = self._watchers.by_key.get(key, set())
+            watches.discard(self)
+            if not watches:
                 self._watchers.by_key.pop(key, None)
 
 
 class StaleError(CommandError):
-    """A watched key has changed; nothing was done."""
+    """A key that the client has named in WATCH has changed; nothing was done."""
 
 
 class _TooMuchError(MeshlbError):
@@ -107,17 +109,18 @@ class _TooMuchError(MeshlbError):
 
 
 class Keyspace:
-    """One database; those of a node share everything except their keys.
+    """One Redis database. The databases of a node differ only in their number, and so their keys.
 
     A command that fails raises a `CommandError`, and has changed nothing. If the cluster refuses a
-    command, this raises a `ValuesError`: nothing was changed, or the outcome is unknown (the error
-    says so).
+    command, the method raises a `ValuesError`: nothing was changed, or the outcome is unknown (the
+    error says so).
 
     Attributes:
-        values: store the keys of all databases; within a transaction, a snapshot of them.
-        number: the number of this database.
-        clock_ms: reads the clock that all members share, in milliseconds since 1970.
-        queue: where transactions wait for each other.
+        values: the replicated store with the keys of all databases; within a transaction, a
+            snapshot of it.
+        number: the number of this database, as in SELECT.
+        clock_ms: reads the clock that all cluster members share, in milliseconds since 1970.
+        queue: makes this node's transactions on the same keys wait for each other.
     """
 
     def __init__(
@@ -130,7 +133,11 @@ class Keyspace:
         parts: Parts | None = None,
         queue: TransactionQueue | None = None,
     ) -> None:
-        """`hub` publishes the events of keys; databases share `watchers`, `parts` and `queue`."""
+        """Create the database `number` on the store `values`.
+
+        `hub` is the pub/sub hub, which delivers keyspace notifications. The databases of a node
+        share `watchers`, `parts` and `queue`; each is created if it is not given.
+        """
         self.number = number
         self.clock_ms = values.clock_ms
         self.values = values
@@ -141,7 +148,7 @@ class Keyspace:
         self.queue = TransactionQueue() if queue is None else queue
 
     def database(self, number: int) -> Keyspace:
-        """Return another one of the databases."""
+        """Return the database with that `number`, on the same store or snapshot."""
         return Keyspace(
             self.values,
             self._hub,
@@ -153,20 +160,20 @@ class Keyspace:
 
     @property
     def chunks(self) -> Keyspace:
-        """The hidden database that holds the chunks of this database's streams."""
+        """The hidden database that holds the chunks (older entries) of this database's streams."""
         return self.database(self.number | CHUNKS)
 
     async def run(self) -> None:
-        """Maintain the values of all databases, until cancelled."""
+        """Periodically remove the parts of large keys that are no longer used, until cancelled."""
         await self._parts.run()
 
     def listen(self) -> None:
-        """Start to react to keys of all databases that change or expire."""
+        """Register the callbacks by which the store reports changed and expired keys."""
         self.values.on_stored = self._watchers.wake
         self.values.on_expired = self._announce_expired
 
     def _announce_expired(self, stored_key: bytes) -> None:
-        if stored_key[0] < DATABASES:
+        if stored_key[0] < DATABASES:  # Higher first bytes mark internal keys, such as chunks.
             self.database(stored_key[0]).announce(stored_key[1:], ("expired",))
 
     def watch(self, keys: Iterable[bytes]) -> KeyWatch:
@@ -179,7 +186,10 @@ class Keyspace:
         return isinstance(self.values, TransactionSnapshot)
 
     def begin(self) -> Keyspace:
-        """Return the same database for a new transaction; others see no changes before `commit`."""
+        """Start a transaction, and return this database as the transaction sees it.
+
+        Other clients see none of its changes before `commit`.
+        """
         assert isinstance(self.values, Commits)
         values = TransactionSnapshot(self.values)
         return Keyspace(values, self._hub, self.number, parts=self._parts.within(values))
@@ -187,10 +197,13 @@ class Keyspace:
     async def look_at(
         self, keys: Iterable[tuple[int, bytes]], watched: Watched, *, is_patient: bool
     ) -> None:
-        """Read the keys of a transaction, each of which is a database number and a key.
+        """Read the keys of a transaction into its snapshot, and check the `watched` keys.
 
-        `is_patient` is for a transaction that keeps losing to other writers: it waits for the
-        changes in progress, and then locks the keys until `commit`.
+        Args:
+            keys: pairs of a database number and a key.
+            watched: the versions that keys had at the client's WATCH.
+            is_patient: wait for the changes in progress, and then lock `keys` until `commit`. This
+                is for a transaction that keeps losing to other writers.
 
         Raises:
             StaleError: one of the `watched` keys has changed.
@@ -198,8 +211,8 @@ class Keyspace:
         """
         assert isinstance(self.values, TransactionSnapshot)
         await self.values.read(bytes([number]) + key for number, key in watched)
-        read = self.values.claim if is_patient else self.values.read
-        await read(bytes([number]) + key for number, key in keys)
+        read_keys = self.values.claim if is_patient else self.values.read
+        await read_keys(bytes([number]) + key for number, key in keys)
         for (number, key), version in watched.items():
             if not self.values.version_of(bytes([number]) + key).is_same(version):
                 raise StaleError
@@ -210,30 +223,34 @@ class Keyspace:
         self.values.abort()
 
     async def commit(self) -> bool:
-        """Commit a transaction if nothing that it has read has changed; return whether so.
+        """Commit the transaction; return False instead if a key that it has read has changed.
 
         Raises:
             ValuesError: nothing was changed, or the outcome is unknown (the error says so).
         """
         assert isinstance(self.values, TransactionSnapshot)
-        is_done = await self.values.commit()
-        if is_done:
+        is_committed = await self.values.commit()
+        if is_committed:
             for publication in self.values.publications:
                 self._hub.tell(publication)
-        return is_done
+        return is_committed
 
     async def change_at_once(
         self, changes: Mapping[bytes, CombinedChange], *, read_bytes_max: int
     ) -> list[list[Reply]] | None:
-        """Apply `changes` to their keys atomically; none may depend on another key.
+        """Apply `changes` to their keys atomically; no change may depend on another key.
+
+        This takes fewer round trips than a transaction, because the keys are not read first.
 
         Args:
-            changes: by their keys.
-            read_bytes_max: limit of what the keys hold, counted once for each change that sees it.
+            changes: the changes of each key.
+            read_bytes_max: the limit of the values' total size, in which a value counts once for
+                each change that reads it.
 
         Returns:
-            The replies, in the order of `changes`; None if this needs a transaction, because others
-            change the same keys, or one of them holds too much. Then nothing was changed.
+            The replies for each key, in the order of `changes`. None means that nothing was
+                changed, and a transaction is needed: other clients are changing the same keys, a
+                value is too large, or a change has failed or needs a task.
 
         Raises:
             CommandError, ValuesError: nothing was changed, or the outcome is unknown (the error
@@ -241,26 +258,29 @@ class Keyspace:
         """
         assert isinstance(self.values, Commits)
         attempts = [self._begin(key, change) for key, change in changes.items()]
-        each_bytes_max = read_bytes_max // sum(map(len, changes.values()))
+        change_count = sum(map(len, changes.values()))
+        value_bytes_max = read_bytes_max // change_count
 
-        def trying(attempt: Attempt) -> Change[KeyOutcome]:
-            def change(present: Value | None) -> tuple[Value | None, KeyOutcome]:
-                if present is not None and len(present.data) > each_bytes_max:
+        def with_limits(attempt: Attempt) -> Change[KeyOutcome]:
+            def change(current: Value | None) -> tuple[Value | None, KeyOutcome]:
+                if current is not None and len(current.data) > value_bytes_max:
                     raise _TooMuchError
-                after, outcome = attempt(present)
-                if not isinstance(outcome, KeyOutcome):
+                new_value, outcome = attempt(current)
+                if not isinstance(outcome, KeyOutcome):  # It is a `NeedsTask` or an error.
                     raise _TooMuchError
-                return after, outcome
+                return new_value, outcome
 
             return change
 
-        tries = {attempt.key: trying(attempt) for attempt in attempts}
+        limited_changes = {attempt.key: with_limits(attempt) for attempt in attempts}
         try:
-            outcomes = await self.values.change_at_once(os.urandom(16), tries)
+            commit_id = os.urandom(16)
+            outcomes = await self.values.change_at_once(commit_id, limited_changes)
         except _TooMuchError:
             return None
-        if outcomes is None:
+        if outcomes is None:  # Another client is changing one of the keys.
             return None
+
         for key, attempt, outcome in zip(changes, attempts, outcomes, strict=True):
             attempt.remove_unused_parts()
             self.announce(key, outcome.events)
@@ -277,7 +297,11 @@ class Keyspace:
         return 0 if value is None else len(value.data)
 
     def guess(self, key: bytes) -> tuple[Value | None, Document | None]:
-        """Return what `key` probably holds, without waiting; a transaction checks it by `holds`."""
+        """Return the probable (value, document) of `key` without waiting, for a transaction.
+
+        Both are None if this node knows no value, or if the value refers to parts or cannot be
+        decoded. The transaction has to read the key later, and check the guess with `holds`.
+        """
         assert isinstance(self.values, TransactionSnapshot)
         value = self.values.probable(self._place_of(key))
         document = None if value is None else decode_undivided(value)
@@ -288,16 +312,19 @@ class Keyspace:
         return self.values.known(self._database + key) == value
 
     async def prepare_for(self, step: KeyEdit) -> None:
-        """Load what a step needs of its key without changing anything; for a transaction."""
+        """Load the parts of a large key that `step` needs; only within a transaction.
+
+        The step is executed and then rolled back, so nothing is changed.
+        """
         assert isinstance(self.values, TransactionSnapshot)
         with self.values.trying(), suppress(CommandError):
             await self._begin(*step).make(self.values, self.queue)
 
     async def carry_out_at_once(self, plan: CommandPlan) -> Reply:
-        """Execute all steps of `plan` or none, one after the other; for a transaction.
+        """Execute all steps of `plan` in order, or none of them; only within a transaction.
 
         Raises:
-            CommandError: one of the steps has failed.
+            CommandError: one of the steps has failed, and the earlier ones were rolled back.
         """
         assert isinstance(self.values, TransactionSnapshot)
         with self.values.undoing():
@@ -309,7 +336,7 @@ class Keyspace:
         return plan.reply(replies)
 
     async def version_of(self, key: bytes) -> Version:
-        """Return the version of `key`, to be compared with a later one."""
+        """Return the current version of `key`, by which WATCH later detects a change."""
         return Version.of(await self.values.fetch(self._place_of(key)))
 
     async def carry_out(self, plan: CommandPlan) -> Reply:
@@ -324,64 +351,78 @@ class Keyspace:
         return reply_of(plan, await self.change_all(plan.steps))
 
     async def carry_out_together(self, plans: Sequence[CommandPlan]) -> list[Reply]:
-        """Execute all `plans`; their changes to any one key are atomic, and in order."""
-        changes: dict[bytes, list[KeyChange]] = {}
+        """Execute all `plans`, and return their replies.
+
+        The steps on any one key are combined into one atomic change, in the order of the plans.
+        """
+        changes_by_key: dict[bytes, list[KeyChange]] = {}
         # For each step of each plan: its key, and its index among the changes of that key.
-        places: list[list[tuple[bytes, int]]] = []
+        step_positions: list[list[tuple[bytes, int]]] = []
         pace = TaskPace()
         for plan in plans:
-            places.append([(key, len(changes.setdefault(key, []))) for key, _ in plan.steps])
+            step_positions.append(
+                [(key, len(changes_by_key.setdefault(key, []))) for key, _ in plan.steps]
+            )
             for key, change in plan.steps:
-                changes[key].append(change)
+                changes_by_key[key].append(change)
             await pace.step()
-        steps = [KeyEdit(key, CombinedChange(each)) for key, each in changes.items()]
-        replies = dict(zip(changes, await self.change_all(steps), strict=True))
 
-        def found_at(key: bytes, number: int) -> Reply:
-            found = replies[key]
-            return found[number] if isinstance(found, list) else found
+        steps = [
+            KeyEdit(key, CombinedChange(key_changes)) for key, key_changes in changes_by_key.items()
+        ]
+        replies_by_key = dict(zip(changes_by_key, await self.change_all(steps), strict=True))
 
-        gathered: list[Reply] = []
-        for plan, each in zip(plans, places, strict=True):
-            gathered.append(reply_of(plan, [found_at(*place) for place in each]))
+        def step_reply(key: bytes, index: int) -> Reply:
+            key_replies = replies_by_key[key]
+            # If the combined change has failed as a whole, there is one error instead of a list.
+            return key_replies[index] if isinstance(key_replies, list) else key_replies
+
+        plan_replies: list[Reply] = []
+        for plan, plan_positions in zip(plans, step_positions, strict=True):
+            plan_replies.append(
+                reply_of(plan, [step_reply(*position) for position in plan_positions])
+            )
             await pace.step()
-        return gathered
+        return plan_replies
 
     async def change_all(self, steps: Sequence[KeyEdit]) -> list[Reply]:
         """Execute steps on different keys, several at a time; return the replies in order.
 
-        An error is the reply of its step. Once the cluster refuses a step, no further one begins.
+        The reply of a step that fails is its error. Once the cluster has refused a step, no further
+        step begins, and the remaining ones get the same error.
         """
         replies: list[Reply] = [None] * len(steps)
         refusals: list[ErrorReply] = []
         pace = TaskPace()
 
-        async def do(number: int) -> None:
-            await pace.step()  # Within a transaction no step waits for anything.
+        async def run_step(index: int) -> None:
+            await pace.step()  # Within a transaction steps do not wait, so let other tasks run.
             if refusals:
-                replies[number] = refusals[0]
+                replies[index] = refusals[0]
                 return
             try:
-                replies[number] = await self.change(*steps[number])
+                replies[index] = await self.change(*steps[index])
             except CommandError as error:
-                replies[number] = failure(error)
+                replies[index] = failure(error)
             except ValuesError as error:
-                replies[number] = failure(error)
+                replies[index] = failure(error)
                 refusals.append(failure(error))
 
-        await for_each(range(len(steps)), do, at_a_time=STEPS_AT_A_TIME)
+        await for_each(range(len(steps)), run_step, at_a_time=STEPS_AT_A_TIME)
         return replies
 
     async def change(self, key: bytes, change: KeyChange) -> Reply:
-        """Execute one step, in one atomic change of the value."""
+        """Apply `change` to `key` atomically, publish its events, and return its reply."""
         outcome = await self._begin(key, change).make(self.values, self.queue)
         self.announce(key, outcome.events)
         return outcome.reply
 
     def at_once(self, step: KeyEdit) -> KeyOutcome | None:
-        """Return the outcome of a step that only reads if the value is certain now, or else None.
+        """Execute a read-only `step` immediately on this node's copy, and return its outcome.
 
-        The caller has to `announce` the events of the outcome.
+        None means that the step has to go through consensus: this node is not certain of the value,
+        the key does not exist, or the step fails, needs parts or changes the key. The caller has to
+        `announce` the events of the outcome.
         """
         value = self.values.known(self._database + step.key)
         if value is None:
@@ -396,10 +437,11 @@ class Keyspace:
     def ask(
         self, step: KeyEdit, take: Callable[[KeyOutcome | NeedsTask | Exception], None]
     ) -> None:
-        """Execute a step like `change`, but without a task.
+        """Execute a step like `change`, but with a callback instead of a task.
 
-        The callback `take` gets the outcome, and must `announce` its events. Only an error can
-        reach it before this returns. After `NeedsTask`, nothing was changed: call `change` instead.
+        `take` gets the outcome, and must pass its events to `announce`. Only an error can reach the
+        callback before this method returns. If the callback gets a `NeedsTask`, nothing was
+        changed, and the caller has to use `change` instead.
         """
         try:
             attempt = self._begin(*step)
@@ -407,37 +449,40 @@ class Keyspace:
             take(error)
             return
 
-        def take_answer(answer: KeyOutcome | NeedsTask | Exception) -> None:
+        def on_answer(answer: KeyOutcome | NeedsTask | Exception) -> None:
             if not isinstance(answer, Exception):
                 attempt.remove_unused_parts()
             take(answer)
 
-        self.values.change_soon(attempt.key, attempt, take_answer)
+        self.values.change_soon(attempt.key, attempt, on_answer)
 
     def _begin(self, key: bytes, change: KeyChange) -> Attempt:
         return Attempt(self._place_of(key), change, self._parts, self.clock_ms())
 
     def _place_of(self, key: bytes) -> bytes:
-        """Return the stored form of `key`, after checking its length."""
+        """Return `key` with the database's number in front, after checking its length."""
         if len(key) > USER_KEY_BYTES_MAX:
             raise CommandError(f"ERR a key may have at most {USER_KEY_BYTES_MAX} bytes")
         return self._database + key
 
     async def read(self, key: bytes, *, with_parts: bool = False) -> Document | None:
-        """Return what `key` holds; if `with_parts`, all its parts are in memory, ready for use.
+        """Return the document of `key`, or None if the key does not exist.
+
+        With `with_parts`, all parts of a large key are fetched too, so that no command on the
+        document has to wait for one.
 
         Raises:
             CommandError, ValuesError: the key cannot be read.
         """
         found: list[Document | None] = [None]
 
-        def look(document: Document | None, now_ms: int) -> KeyOutcome:
+        def capture_document(document: Document | None, now_ms: int) -> KeyOutcome:
             if with_parts and document is not None:
                 _ready_for_script(document.content, now_ms)
             found[0] = document
             return KeyOutcome(document, None)
 
-        await self.change(key, look)
+        await self.change(key, capture_document)
         return found[0]
 
     async def keys(
@@ -450,6 +495,8 @@ class Keyspace:
         """
         after_key: bytes | None = _just_before(self._database + max(start, prefix))
         while after_key is not None:
+            # Catch up with the cluster for the next page of keys. This node is then up to date as
+            # far as the key `upto`, or for all keys if that is None.
             upto = await self.values.sync_keys(after_key, limit)
             found = [
                 key
@@ -458,31 +505,38 @@ class Keyspace:
             ]
             if found:
                 return [key[1:] for key in found]
-            is_over = upto is not None and upto[: len(prefix) + 1] > self._database + prefix
-            after_key = None if is_over else upto
+
+            # The page has no matching key. Try the next one, unless all matches lie behind us.
+            is_past_prefix = upto is not None and upto[: len(prefix) + 1] > self._database + prefix
+            after_key = None if is_past_prefix else upto
         return []
 
     def announce(self, key: bytes, events: Sequence[str | Publication]) -> None:
-        """Notify the subscribers of `key` at all nodes; this costs nothing if there are none."""
+        """Publish the `events` of `key` at all nodes; this costs nothing without subscribers.
+
+        A string is a keyspace event such as "del"; a `Publication` is a message from a script. The
+        internal event `DELETED_BY_NAME` goes to the store instead.
+        """
         if DELETED_BY_NAME in events:
             self.values.delete_hidden(self._database + key)
-            events = [each for each in events if each != DELETED_BY_NAME]
+            events = [event for event in events if event != DELETED_BY_NAME]
         if not self._hub.has_subscribers:
             return
         for event in events:
             if isinstance(event, Publication):
                 self._publish(event)
                 continue
-            word = event.encode()
+            event_name = event.encode()
             for channel, message in (
-                (b"__keyspace@%d__:%b" % (self.number, key), word),
-                (b"__keyevent@%d__:%b" % (self.number, word), key),
+                (b"__keyspace@%d__:%b" % (self.number, key), event_name),
+                (b"__keyevent@%d__:%b" % (self.number, event_name), key),
             ):
                 self._publish(
                     Publication(SubscribedName(SubscriptionKind.CHANNEL, channel), message)
                 )
 
     def _publish(self, publication: Publication) -> None:
+        """Publish a message now, or within a transaction once that is committed."""
         if isinstance(self.values, TransactionSnapshot):
             self.values.publications.append(publication)
         else:
@@ -490,18 +544,24 @@ class Keyspace:
 
 
 def _ready_for_script(content: Content, now_ms: int) -> None:
-    """Let a script read all of `content` in one step, or raise a `MissingError` for its parts."""
+    """Check that all parts of `content` are in memory, and allow loading them without a pause.
+
+    A script can then read the whole key without being restarted.
+
+    Raises:
+        MissingError: some parts have to be fetched first.
+    """
     if isinstance(content, bytes):
         return
     if isinstance(content, EntryStream):
         content.drop_expired(now_ms // 1_000)  # Expired chunks cannot be fetched.
-    content.contents(content.parts.names)
+    content.contents(content.parts.names)  # This is called only to raise the error.
     if isinstance(content, Elements) and content.division is not None:
         content.division.blocks_loop = False
 
 
 def reply_of(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:
-    """Return the reply of a plan from those of its steps: the first error, if there is one."""
+    """Return the first error among the `replies` of a plan's steps, or else their combination."""
     for reply in replies:
         if isinstance(reply, ErrorReply):
             return reply
@@ -509,7 +569,7 @@ def reply_of(plan: CommandPlan, replies: Sequence[Reply]) -> Reply:
 
 
 def failure(error: CommandError | ValuesError) -> ErrorReply:
-    """Return the reply for an error."""
+    """Return the error reply for `error`; the message of a `CommandError` already has its code."""
     return ErrorReply(f"{error.code} {error}" if isinstance(error, ValuesError) else error)
 
 

@@ -1,10 +1,10 @@
-"""The items of a list, which may be many more than fit into one value.
+"""The items of a Redis list, which may be many more than fit into one stored value.
 
 A short list has all its items in the value of its key. The value of a long list has only the items
-at both ends, where queues work. The items between them are in parts: separate values that are never
-changed. So adding an item writes little, and popping one only occasionally reads a part.
+at both ends, where queues push and pop. The items between them are in parts: separate values that
+are never changed. So adding an item writes little, and popping one only occasionally reads a part.
 
-When an end has grown, `plan_parts` proposes new parts, the caller stores them, and `adopt_parts`
+When an end has grown, `plan_parts` builds new parts, the caller stores them, and `adopt_parts`
 removes their items from the value.
 """
 
@@ -16,20 +16,21 @@ from typing import Final, NamedTuple, Self
 from meshlb.redis.keys.elements import Content, Find, contents_of
 
 END_BYTES_MAX: Final = 2 * 1024
-"""Size of the items that stay at each end when others move to parts."""
+"""The size of the items that stay in the key's value, at each end, when others move to parts."""
 
 PART_BYTES_MAX: Final = 8 * 1024
-"""Size of the items of one part, unless a single item is larger.
+"""The size of the items in one part, unless a single item is larger.
 
-An end that has loaded a part still has room, so items do not move back and forth.
+A pop may move a part's items back into the key's value. That value then still has space to spare,
+so the items do not move back and forth.
 """
 
 ITEM_BYTES: Final = 4
-"""Approximate overhead of an item, in addition to its text."""
+"""The approximate storage overhead of an item, in addition to its bytes."""
 
 
 class ItemParts(NamedTuple):
-    """The parts of a list, in its order."""
+    """The parts of a list, from left to right."""
 
     names: Sequence[bytes]
     counts: Sequence[int]
@@ -40,11 +41,11 @@ class ItemMove(NamedTuple):
     """New parts for items that are still in the value of a list."""
 
     before: ItemParts
-    """All parts of the list, as they must be before the change."""
+    """All parts of the list before the move, which applies only while the list still has these."""
     after: ItemParts
-    """All parts of the list after the change."""
+    """All parts of the list after the move."""
     contents: Mapping[bytes, Content]
-    """Contents of the new parts, by their names: items by their numbers."""
+    """The contents of the new parts, by their names. Each maps an index to an item."""
     left: Sequence[bytes]
     """The items that move from `Items.left` into new parts."""
     right: Sequence[bytes]
@@ -52,20 +53,23 @@ class ItemMove(NamedTuple):
 
 
 class Items:
-    """The items of a list, some of which may be in parts; the length counts all of them.
+    """The items of a list: those in `left`, then those in `parts`, then those in `right`.
 
-    An operation that needs parts which are not loaded raises a `MissingError`, and changes nothing.
+    Only `left` and `right` are in the key's own value, but `len` counts all items. An operation
+    that needs parts which are not in memory raises a `MissingError`, and changes nothing.
     """
 
     def __init__(self, items: Iterable[bytes] = ()) -> None:
-        self.left, self.right = [*items], list[bytes]()
-        """The items in front of and behind all parts."""
+        self.left = [*items]
+        self.right = list[bytes]()
         self.parts = ItemParts((), ())
         self._find: Find = lambda name: None
 
-    def divide(self, parts: ItemParts, right: Iterable[bytes], find: Find) -> Self:
-        """Put `parts` behind the present items, and the items `right` behind the parts."""
-        self.parts, self.right, self._find = parts, [*right], find
+    def divide(self, parts: ItemParts, right: Iterable[bytes], find_part: Find) -> Self:
+        """Append `parts` and then the items `right` to this list, and return the list."""
+        self.parts = parts
+        self.right = [*right]
+        self._find = find_part
         return self
 
     def __len__(self) -> int:
@@ -79,7 +83,7 @@ class Items:
 
     @property
     def count_here(self) -> int:
-        """Number of items that are in the value itself, as with `Elements.count_here`."""
+        """The number of items that are in the key's own value, and not in parts."""
         return len(self.left) + len(self.right)
 
     def copied(self) -> "Items":
@@ -87,14 +91,14 @@ class Items:
         return Items(self.left).divide(self.parts, self.right, self._find)
 
     def undivided(self) -> "Items":
-        """Return all items without parts, for another key."""
+        """Return a copy of all items that refers to no parts, such as for RENAME."""
         return Items(self)
 
     def load(self, items: Iterable[bytes] | None = None) -> None:
-        """Do nothing: each list command loads what it needs."""
+        """Do nothing: each list command loads what it needs. This method mirrors `Elements`."""
 
     def confirm_count(self) -> None:
-        """Do nothing: no release has stored a wrong length for a list."""
+        """Do nothing: no release has stored a wrong list length. This method mirrors `Elements`."""
 
     def contents(self, parts: Iterable[bytes]) -> dict[bytes, Content]:
         """Return the contents of the parts with these names."""
@@ -112,21 +116,23 @@ class Items:
             return []
         if stop <= len(self.left):
             return self.left[start:stop]
+
+        # Read only the parts that overlap the range. Then slice `left`, those parts and `right`.
         starts = self._part_starts()
-        first = max(0, bisect_right(starts, start) - 1)
-        names = self.parts.names[first : bisect_left(starts, stop)]
+        first_part = max(0, bisect_right(starts, start) - 1)
+        names = self.parts.names[first_part : bisect_left(starts, stop)]
         contents = self.contents(names)
         middle = [item for name in names for item in contents[name].values()]
         return [
             *self.left[start:stop],
-            *middle[max(0, start - starts[first]) : max(0, stop - starts[first])],
+            *middle[max(0, start - starts[first_part]) : max(0, stop - starts[first_part])],
             *self.right[max(0, start - starts[-1]) : max(0, stop - starts[-1])],
         ]
 
     # Changing ----------------------------------------------------------------------------
 
     def add(self, new: Sequence[bytes], *, is_left: bool) -> None:
-        """Add items at one end, one after the other, so that the last one is outermost."""
+        """Push the items `new` onto one end, one after the other, so that the last is outermost."""
         if is_left:
             self.left[:0] = new[::-1]
         else:
@@ -137,35 +143,40 @@ class Items:
         length = len(self)
         count = min(count, length)
         if is_left:
-            taken = self.between(0, count)
+            popped = self.between(0, count)
             self.trim(count, length)
-            return taken
-        taken = self.between(length - count, length)
+            return popped
+        popped = self.between(length - count, length)
         self.trim(0, length - count)
-        return taken[::-1]
+        return popped[::-1]
 
     def trim(self, start: int, stop: int) -> None:
-        """Remove all items outside `start` to `stop`; parts are read only if they lose some."""
+        """Keep only the items from index `start` to before `stop`; read only the parts to cut."""
         if start >= stop:
             self.replace(())
             return
+
+        # The parts from `first_part` to before `stop_part` lie wholly within the range, and are
+        # kept. The other items within the range go into the key's value.
         starts = self._part_starts()
-        first = bisect_left(starts, start)
-        last = bisect_right(starts, stop) - 1
-        if first >= last:
+        first_part = bisect_left(starts, start)
+        stop_part = bisect_right(starts, stop) - 1
+        if first_part >= stop_part:  # No whole part is kept.
             self.replace(self.between(start, stop))
             return
-        left = self.between(start, starts[first])
-        right = self.between(starts[last], stop)
+        left = self.between(start, starts[first_part])
+        right = self.between(starts[stop_part], stop)
         self.left = left
         self.right = right
         names, counts = self.parts
-        if last - first < len(names):
-            self.parts = ItemParts(names[first:last], counts[first:last])
+        if stop_part - first_part < len(names):
+            self.parts = ItemParts(names[first_part:stop_part], counts[first_part:stop_part])
 
     def replace(self, items: Iterable[bytes]) -> None:
         """Replace all items with these."""
-        self.left, self.right, self.parts = [*items], [], ItemParts((), ())
+        self.left = [*items]
+        self.right = []
+        self.parts = ItemParts((), ())
 
     def __setitem__(self, index: int, item: bytes) -> None:
         index_in_right = index - len(self) + len(self.right)
@@ -174,6 +185,7 @@ class Items:
         elif index_in_right >= 0:
             self.right[index_in_right] = item
         else:
+            # The item is in a part, and parts never change, so all items return to the key's value.
             items = [*self]
             items[index] = item
             self.replace(items)
@@ -181,24 +193,36 @@ class Items:
     # Parts -------------------------------------------------------------------------------
 
     def plan_parts(self, new_name: Callable[[], bytes]) -> Generator[None, None, ItemMove]:
-        """Return new parts for all items except those at the ends. Yields after each part."""
-        left = self.left[_count_within(END_BYTES_MAX, self.left) :]
-        kept = _count_within(END_BYTES_MAX, reversed(self.right))
-        right = self.right[: len(self.right) - kept]
-        left_parts = yield from _split_into_parts(left, new_name)
-        right_parts = yield from _split_into_parts(right, new_name)
-        after = ItemParts(
+        """Build new parts for the items in the key's value, except the outermost ones.
+
+        Nothing is stored or changed yet. The generator yields after each part, so that it can be
+        paused. `new_name` returns a unique name for a new part.
+        """
+        moved_left = self.left[_count_within(END_BYTES_MAX, self.left) :]
+        kept_right_count = _count_within(END_BYTES_MAX, reversed(self.right))
+        moved_right = self.right[: len(self.right) - kept_right_count]
+        left_parts = yield from _split_into_parts(moved_left, new_name)
+        right_parts = yield from _split_into_parts(moved_right, new_name)
+        all_parts = ItemParts(
             [*left_parts, *self.parts.names, *right_parts],
             [*map(len, left_parts.values()), *self.parts.counts, *map(len, right_parts.values())],
         )
-        return ItemMove(self.parts, after, {**left_parts, **right_parts}, left, right)
+        return ItemMove(
+            self.parts, all_parts, {**left_parts, **right_parts}, moved_left, moved_right
+        )
 
     def adopt_parts(self, new: ItemMove) -> None:
-        """Use the new parts, which are stored, unless the list has changed in the meantime."""
+        """Switch to the parts of `new`, which the caller has stored, and drop their items here.
+
+        Nothing happens if the list's parts, or the items that move, have changed since
+        `plan_parts`.
+        """
         left_start = max(0, len(self.left) - len(new.left))
         right_stop = len(new.right)
-        has_items = self.left[left_start:] == new.left and self.right[:right_stop] == new.right
-        if self.parts == new.before and has_items:
+        still_has_items = (
+            self.left[left_start:] == new.left and self.right[:right_stop] == new.right
+        )
+        if self.parts == new.before and still_has_items:
             del self.left[left_start:], self.right[:right_stop]
             self.parts = new.after
 
@@ -212,12 +236,13 @@ def _count_within(size_bytes_max: int, items: Iterable[bytes]) -> int:
 def _split_into_parts(
     items: Sequence[bytes], new_name: Callable[[], bytes]
 ) -> Generator[None, None, dict[bytes, Content]]:
-    """Return `items` divided into parts with new names."""
+    """Return `items` split into parts, by their new names; yield after each part."""
     parts: dict[bytes, Content] = {}
     start = 0
     while start < len(items):
-        following = items[start : start + PART_BYTES_MAX // ITEM_BYTES]
-        count = max(1, _count_within(PART_BYTES_MAX, following))
+        # No part can hold more items than this, even if they are empty.
+        candidates = items[start : start + PART_BYTES_MAX // ITEM_BYTES]
+        count = max(1, _count_within(PART_BYTES_MAX, candidates))
         parts[new_name()] = dict(enumerate(items[start : start + count]))
         start += count
         yield

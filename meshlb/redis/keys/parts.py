@@ -1,8 +1,8 @@
-"""Reads, stores and removes the parts among which large keys divide their elements.
+"""Reads, stores, caches and removes the parts that hold the elements of large Redis keys.
 
-A large hash, set, list or stream is split into *parts*, each stored as a separate value (see
-`elements`). Its key is their *owner*. Parts never change, so a cached one is valid for as long as a
-key refers to it.
+A large hash, set, list or stream is divided into parts, each of which is stored as a separate value
+(see `elements`). The parts of a stream are called chunks. The Redis key that refers to a part is
+its owner. Parts never change, so a cached one is valid for as long as its owner refers to it.
 """
 
 import math
@@ -28,56 +28,59 @@ from meshlb.redis.keys.stream import CHUNK_S, Chunking, ChunkName, Entry, EntryS
 from meshlb.redis.turns import for_each
 
 SWEEP_S: Final = 300.0
-"""Interval between searches for parts that no key refers to.
+"""The interval between sweeps, which search for parts that no key refers to.
 
-A part is removed when two searches in a row find it unused, because it is stored before its key
-refers to it.
+A part is removed only when two sweeps in a row find it unused, because a new part is stored before
+its key refers to it.
 """
 
 KEYS_AT_A_TIME: Final = 500
-"""Parts that are listed before other tasks get their turn."""
+"""The number of parts that a sweep lists in one go, before other tasks may run."""
 
 AT_A_TIME: Final = 32
-"""Values that are read or changed at the same time for one command."""
+"""The number of parts that are read or stored concurrently for one command."""
 
 REMEMBERED_MAX: Final = 2_048
-"""Parts that are cached: about 32 MiB of elements."""
+"""The most parts in the cache, which makes about 32 MiB of elements."""
 
 CACHED_PART_BYTES: Final = 16 << 10
-"""About what a part takes in the cache."""
+"""The approximate size of one part in the cache."""
 
 RANKED_S: Final = 3_600.0
-"""The minimum time for which a sorted set's unused order stays cached. Rebuilding it reads the
-whole set, so it is not evicted in favour of other caches."""
+"""The minimum time for which the unused order (`Ranking`) of a sorted set stays cached.
+
+Rebuilding the order reads the whole set, so it is not evicted in favour of other caches.
+"""
 
 RANKED_MAX: Final = 1_000_000
-"""Elements of sorted sets whose order is cached: some 100 MiB.
+"""The most elements in the cached orders of all sorted sets, which makes some 100 MiB.
 
 Beyond it the least recently used order is dropped, and computed again when it is needed.
 """
 
 PREFIX: Final = b"\x40"
-"""The first byte of the keys of parts. Keys of documents begin with the number of a database."""
+"""The first byte of the stored key of a part. A client's key begins with its database's number."""
 
 CHUNKS: Final = 128
-"""Added to the number of a database to get the one that holds the chunks of its streams."""
+"""The bit that turns a database's number into that of the hidden database for its chunks."""
 
 CHUNK_MARGIN_S: Final = 3600
-"""How much longer a chunk is kept than its stream says."""
+"""How much longer a chunk is stored than the expiry that its stream has recorded for it."""
 
 _NAME_BYTES: Final = 8
 _OWNER_BYTES: Final = 8
+"""The size of the hash of the owner, with which the stored key of a part begins after `PREFIX`."""
 
 
 DECODED_MAX: Final = 64
-"""Divided keys that stay decoded between commands that only read them."""
+"""The most keys with parts whose decoded documents are cached for read-only commands."""
 
 LOADED_MAX: Final = 16_384
-"""Elements that a decoded key may have loaded. Beyond it the key is decoded again."""
+"""The most loaded elements in a cached document. Beyond it, the key is decoded again."""
 
 
 class PartCache:
-    """Cache of parts, and of the keys that are divided among them.
+    """A node's cache of parts, of the orders of sorted sets, and of decoded keys that have parts.
 
     Attributes:
         contents: the contents of parts, by their names.
@@ -88,38 +91,47 @@ class PartCache:
             REMEMBERED_MAX, unit_bytes=CACHED_PART_BYTES, unused_s=UNUSED_S
         )
         self._rankings: OrderedDict[bytes, Ranking] = OrderedDict()
-        """The order of each sorted set, by its key."""
+        """The order of each sorted set, by its key; the least recently used one comes first."""
         self._decoded = RecentCache[bytes, tuple[Value, Document]](
             DECODED_MAX, unit_bytes=2 * CACHED_PART_BYTES, unused_s=UNUSED_S
         )
+        """For recently read keys with parts, the stored value and the document decoded from it."""
         self._ranked_lately: set[bytes] = set()
+        """The keys whose order was used since the last call of `age`."""
 
     def ranking(self, owner: bytes) -> Ranking:
-        """Return the cached order of the elements of a key."""
+        """Return the cached order of the sorted set `owner`, or else a new, empty one."""
         ranking = self._rankings.get(owner)
         if ranking is None:
             while sum(map(len, self._rankings.values())) > RANKED_MAX:
-                self._ranked_lately.discard(self._rankings.popitem(last=False)[0])
+                evicted_owner = self._rankings.popitem(last=False)[0]
+                self._ranked_lately.discard(evicted_owner)
             ranking = self._rankings[owner] = Ranking()
-            budget.watch(self)
+            budget.watch(self)  # From now on, `age` is called periodically.
         self._rankings.move_to_end(owner)
         self._ranked_lately.add(owner)
         return ranking
 
     def age(self, now: float) -> float:
-        """Drop the orders that were not used since the last call; see `Ageing`."""
+        """Drop the orders that were not used since the last call; see `Ageing`.
+
+        Return when to call again, or infinity if no order is left.
+        """
         for owner in self._rankings.keys() - self._ranked_lately:
             del self._rankings[owner]
         self._ranked_lately.clear()
         return now + RANKED_S if self._rankings else math.inf
 
     def decoded(self, key: bytes, value: Value) -> Document:
-        """Return the document in `value`, for commands that change nothing and do not wait."""
-        found = self._decoded.get(key)
-        if found is not None and found[0] == value:
-            content = found[1].content
+        """Return the document in `value`, the value of `key`, from the cache if possible.
+
+        The document may be shared, so it is only for commands that change nothing and do not wait.
+        """
+        cached = self._decoded.get(key)
+        if cached is not None and cached[0] == value:
+            content = cached[1].content
             if isinstance(content, Elements) and content.count_here <= LOADED_MAX:
-                return found[1]
+                return cached[1]
         document = decode(value, self.contents.get, partial(self.ranking, key), blocks_loop=True)
         if isinstance(document.content, Elements) and document.content.division is not None:
             self._decoded.put(key, (value, document))
@@ -127,7 +139,7 @@ class PartCache:
 
 
 class Parts:
-    """Access to the parts of all keys; one per node, and one per transaction.
+    """Reads and writes the parts of all keys. A node has one instance, and so has each transaction.
 
     Methods raise a `DocumentError` or a `ValuesError` if a part cannot be read or stored.
 
@@ -141,25 +153,29 @@ class Parts:
         self._rewritten: dict[bytes, trio.Event] = {}
         """Keys for which new parts are being written, each with an event that is set at the end."""
         self._passing: set[bytes] = set()
-        """Parts that were stored while this node was in a minority, so no majority knows them."""
-        self._uncommitted: dict[bytes, Content] | None = None
-        """The chunks that this transaction has stored; None outside a transaction.
+        """The names of the parts that this node has stored while it was cut off from the majority.
 
-        They stay out of the cache: if the transaction fails, other entries may get the same name.
+        The majority does not know these parts, so they may be removed even during the partition.
+        """
+        self._uncommitted: dict[bytes, Content] | None = None
+        """The chunks that this transaction has stored, by name; None outside a transaction.
+
+        They stay out of the cache: if the transaction fails, a chunk with other entries may get the
+        same name.
         """
 
     @property
     def may_divide(self) -> bool:
-        """Whether all members of the cluster can read divided keys."""
+        """Whether all members of the cluster can read keys that are divided into parts."""
         return self._values.may_divide
 
     @property
     def is_in_transaction(self) -> bool:
-        """Whether this accessor belongs to a change of several keys."""
+        """Whether this instance belongs to a transaction."""
         return self._uncommitted is not None
 
     def within(self, values: SharedValues) -> "Parts":
-        """Return an accessor to the same parts for a transaction."""
+        """Return an instance with the same cache for the transaction whose snapshot is `values`."""
         parts = Parts(values, self.cache)
         parts._uncommitted = {}
         return parts
@@ -172,8 +188,8 @@ class Parts:
 
     async def fetch(self, owner: bytes, names: Collection[bytes]) -> dict[bytes, Content]:
         """Return the contents of parts by their names; parts that were removed are left out."""
-        remembered = {name: self.find(name) for name in names}
-        found = {name: content for name, content in remembered.items() if content is not None}
+        in_memory = {name: self.find(name) for name in names}
+        found = {name: content for name, content in in_memory.items() if content is not None}
 
         async def fetch_one(name: bytes) -> None:
             value = await self._values.change(_key(owner, name), _read)
@@ -185,14 +201,15 @@ class Parts:
         await for_each(missing, fetch_one, at_a_time=AT_A_TIME)
         return found
 
-    async def store(self, owner: bytes, rewriting: Rewriting | ItemMove | Chunking) -> None:
+    async def store(self, owner: bytes, new_parts: Rewriting | ItemMove | Chunking) -> None:
         """Store new parts of the key `owner`, which will refer to them afterwards."""
 
         async def store_one(name: bytes) -> None:
-            content = rewriting.contents[name]
-            if not self._values.is_final:
+            content = new_parts.contents[name]
+            if not self._values.is_final:  # This node is cut off from the majority.
                 self._passing.add(name)
             if isinstance(name, ChunkName):
+                # A chunk is stored as a stream of its own, with all entries in the tail.
                 expires_at_ms = self._values.clock_ms() + (CHUNK_S + CHUNK_MARGIN_S) * 1_000
                 value = encode(Document(EntryStream(b"", tail=content.values()), expires_at_ms))
             else:
@@ -203,15 +220,16 @@ class Parts:
             else:
                 self.cache.contents.put(name, content)
 
-        await for_each(rewriting.contents, store_one, at_a_time=AT_A_TIME)
+        await for_each(new_parts.contents, store_one, at_a_time=AT_A_TIME)
 
     async def begin_rewriting(self, owner: bytes, stack: ExitStack) -> bool:
-        """Claim the writing of new parts for the key `owner`, until `stack` is closed.
+        """Lock the key `owner` for writing new parts until `stack` is closed, and return True.
 
-        If another task is already writing some, wait for its end and return False.
+        The lock applies to this instance only. If another task holds it, wait for its release and
+        return False, without taking it.
         """
-        if (others := self._rewritten.get(owner)) is not None:
-            await others.wait()
+        if (other_rewrite_done := self._rewritten.get(owner)) is not None:
+            await other_rewrite_done.wait()
             return False
         self._rewritten[owner] = trio.Event()
         stack.callback(self._end_rewriting, owner)
@@ -221,9 +239,10 @@ class Parts:
         self._rewritten.pop(owner).set()
 
     def remove(self, owner: bytes, names: Iterable[bytes]) -> None:
-        """Remove parts to which the key `owner` no longer refers.
+        """Start to remove parts to which the key `owner` no longer refers, without waiting.
 
-        While this node is in a minority, parts that the majority may still refer to are kept.
+        While this node is cut off from the majority, it keeps the parts that the majority may still
+        refer to.
         """
         if self._values.is_final:
             self._passing.clear()
@@ -237,36 +256,45 @@ class Parts:
 
     async def run(self) -> None:
         """Remove the parts that expired keys and failed nodes have left behind, until cancelled."""
-        unused: set[bytes] = set()
+        earlier_orphans: set[bytes] = set()
         while True:
             await trio.sleep(SWEEP_S)
+            # Cut off from the majority, this node cannot tell which parts are in use.
             if not self._values.is_final:
-                unused = set()
+                earlier_orphans = set()
                 continue
             with suppress(MeshlbError):  # The next sweep or another node removes them.
-                unused = await self.sweep(unused)
+                earlier_orphans = await self.sweep(earlier_orphans)
 
-    async def sweep(self, unused: Collection[bytes]) -> set[bytes]:
-        """Delete orphaned parts that the last sweep also found (`unused`); return new orphans."""
+    async def sweep(self, earlier_orphans: Collection[bytes]) -> set[bytes]:
+        """Delete the parts that no key refers to, if the last sweep has found them unused too.
+
+        `earlier_orphans` is the result of the last sweep. Return the stored keys of the parts that
+        are found unused for the first time.
+        """
+        # List the keys of all parts, grouped by their prefix, which has a hash of the owner.
         by_owner: dict[bytes, set[bytes]] = {}
-        last = PREFIX
-        while page := self._values.keys(last, KEYS_AT_A_TIME):
+        last_key = PREFIX
+        while page := self._values.keys(last_key, KEYS_AT_A_TIME):
             for key in page:
                 if key.startswith(PREFIX):
                     by_owner.setdefault(key[:-_NAME_BYTES], set()).add(key)
-            last = page[-1]
-            if not last.startswith(PREFIX):
+            last_key = page[-1]
+            if not last_key.startswith(PREFIX):
                 break
             await trio.lowlevel.checkpoint()
-        found: set[bytes] = set()
-        for keys in by_owner.values():
-            part = await self._values.change(min(keys), _read)
+
+        orphans: set[bytes] = set()
+        for part_keys in by_owner.values():
+            # The owner's key cannot be derived from its hash, but each part records it.
+            part = await self._values.change(min(part_keys), _read)
             if part is not None:
                 owner, _ = decode_part(part)
-                found |= keys - await self._values.change(owner, partial(_referring, owner))
-        for key in found.intersection(unused):
+                orphans |= part_keys - await self._values.change(owner, partial(_referring, owner))
+
+        for key in orphans.intersection(earlier_orphans):
             self._values.change_soon(key, _delete, _ignore)
-        return found.difference(unused)
+        return orphans.difference(earlier_orphans)
 
 
 def new_name() -> bytes:
@@ -282,47 +310,58 @@ def _key(owner: bytes, name: bytes) -> bytes:
 
 
 def _content_of(name: bytes, value: Value) -> Content:
+    """Decode the stored `value` of the part or chunk `name`."""
     if isinstance(name, ChunkName):
+        # Another node may have stored more entries than belong to this chunk.
         return dict(enumerate(_entries(value)[: name.entries]))
     return decode_part(value)[1]
 
 
 def _entries(value: Value) -> Sequence[Entry]:
+    """Return the entries in the stored `value` of a chunk."""
     content = decode(value).content
     return content.tail if isinstance(content, EntryStream) else ()
 
 
-def _put(name: bytes, new: Value, present: Value | None) -> tuple[Value | None, None]:
-    if present is None or not isinstance(name, ChunkName):
-        return new, None
-    # Others may store the same chunk: the version with more entries is right for all.
-    if len(_entries(present)) < name.entries:
-        return Value(new.data, max(present.expires_at_ms, new.expires_at_ms)), None
-    if new.expires_at_ms - present.expires_at_ms < CHUNK_MARGIN_S * 1_000 // 2:
-        return present, None
-    # A change that failed long ago has left this chunk, which would expire before its entries do.
-    return Value(present.data, new.expires_at_ms), None
+def _put(name: bytes, new: Value, current: Value | None) -> tuple[Value | None, None]:
+    """Return (the value to store for the part `name`, no answer), as a change for consensus.
 
-
-def _read(present: Value | None) -> tuple[Value | None, Value | None]:
-    return present, present
-
-
-def _referring(owner: bytes, present: Value | None) -> tuple[Value | None, set[bytes]]:
-    """Return the keys of the parts to which the key `owner` refers.
-
-    The value is written again. That keeps a member that was suspended meanwhile from completing a
-    change that relies on other parts.
+    `new` is the value that this node has built, and `current` the one that is stored already.
     """
-    if present is None:
+    if current is None or not isinstance(name, ChunkName):
+        return new, None
+
+    # Several nodes may store the same chunk. The version with more entries serves all of them.
+    if len(_entries(current)) < name.entries:
+        return Value(new.data, max(current.expires_at_ms, new.expires_at_ms)), None
+    # If the stored chunk expires only a little earlier, its margin covers the difference.
+    if new.expires_at_ms - current.expires_at_ms < CHUNK_MARGIN_S * 1_000 // 2:
+        return current, None
+    # A change that failed long ago has left this chunk, which would expire before its entries do.
+    return Value(current.data, new.expires_at_ms), None
+
+
+def _read(current: Value | None) -> tuple[Value | None, Value | None]:
+    """Leave a value unchanged and answer with it, as a change for consensus."""
+    return current, current
+
+
+def _referring(owner: bytes, current: Value | None) -> tuple[Value | None, set[bytes]]:
+    """Answer with the keys of the parts to which `owner` refers, as a change for consensus.
+
+    If there are any, a copy of the owner's value is returned, so that consensus writes it again.
+    That keeps a cluster member that was suspended meanwhile from completing a change that relies on
+    other parts.
+    """
+    if current is None:
         return None, set()
-    content = decode(present).content
+    content = decode(current).content
     if not isinstance(content, Elements | Items) or not content.parts.names:
-        return present, set()
-    return Value(*present), {_key(owner, name) for name in content.parts.names}
+        return current, set()
+    return Value(*current), {_key(owner, name) for name in content.parts.names}
 
 
-def _delete(present: Value | None) -> tuple[Value | None, None]:
+def _delete(current: Value | None) -> tuple[Value | None, None]:
     return None, None
 
 

@@ -1,4 +1,9 @@
-"""Exports and imports whole keys for backup and restore, a page at a time; each key is atomic."""
+"""Exports and imports whole Redis keys for backup and restore, a page of keys at a time.
+
+The admin API's backup routes use it. Each key is read or written atomically, but a page is not.
+Keys here begin with one byte for the number of their database. A large key keeps most of its
+elements in parts, which are separate stored values; a `SavedValue` has all of them.
+"""
 
 import os
 from collections.abc import Awaitable, Callable, Sequence
@@ -32,22 +37,28 @@ from meshlb.wire.backup import (
 
 READS_AT_A_TIME: Final = 128
 WRITES_AT_A_TIME: Final = 128
-"""The most keys read, and written, at once. They share round trips and flushes, but clients'
-commands wait behind them."""
+"""The most keys that are read, and written, concurrently.
+
+They share round trips and disk flushes, but clients' commands wait behind them.
+"""
 
 _END: Final = bytes([DATABASES])
-"""The keys from here on belong to the nodes themselves, or are parts of other keys."""
+"""The end of the clients' keys. Later keys are meshlb's own, or hold parts of large keys."""
 
 _STORED_STRING: Final = encode(Document(b"")).data.removesuffix(msgpack.packb(b""))
 _SAVED_STRING: Final = pack_content("string", b"").removesuffix(msgpack.packb(b""))
-"""Both forms of a string differ only in these prefixes, so most sessions need no decoding."""
+"""What precedes a string's content in a backup; `_STORED_STRING` precedes it in the store.
+
+The two encodings differ only in these prefixes, so strings, such as most sessions, need no
+decoding.
+"""
 
 
 async def keys_from(keyspace: Keyspace, start: bytes) -> list[bytes]:
     """Return a page of keys from `start` on, each prefixed with its database number as one byte."""
     for number in range(start[0], DATABASES):
-        first = start[1:] if number == start[0] else b""
-        if keys := await keyspace.database(number).keys(first, limit=PAGE_KEYS):
+        start_in_database = start[1:] if number == start[0] else b""
+        if keys := await keyspace.database(number).keys(start_in_database, limit=PAGE_KEYS):
             return [bytes([number]) + key for key in keys]
     return []
 
@@ -55,9 +66,10 @@ async def keys_from(keyspace: Keyspace, start: bytes) -> list[bytes]:
 async def values_after(
     keyspace: Keyspace, read_range: Callable[[bytes], Awaitable[ValueRange]], after: bytes | None
 ) -> list[SavedValue]:
-    """Return a page of the values after the key `after`, in order; an empty one at the end.
+    """Return a page of the values after the key `after`, in order; an empty page at the end.
 
-    Only keys that are divided, claimed by a transaction or unreadable are read one by one.
+    `read_range` reads many keys at once, beginning after the key that it is given. Only keys that
+    have parts, are locked by a transaction or are unreadable are read one by one.
     """
     page: list[SavedValue] = []
     size_bytes = 0
@@ -65,7 +77,7 @@ async def values_after(
         values, after = await read_range(after)
         now_ms = keyspace.clock_ms()
         pace = TaskPace()
-        saved: dict[bytes, SavedValue | None] = {}
+        saved: dict[bytes, SavedValue | None] = {}  # None: the key has to be read on its own.
         for key, value in values:
             if key >= _END:
                 break
@@ -76,34 +88,42 @@ async def values_after(
                 document = value and decode_undivided(value)
                 saved[key] = document and _saved(key, document, now_ms)
                 await pace.step()
-        if others := [key for key, each in saved.items() if each is None]:
-            saved.update((each.key, each) for each in await read_page(keyspace, others))
-        for each in saved.values():
-            if each is None or size_bytes >= PAGE_BYTES:
+
+        if unread_keys := [key for key, saved_value in saved.items() if saved_value is None]:
+            saved.update((read.key, read) for read in await read_page(keyspace, unread_keys))
+
+        for saved_value in saved.values():
+            # A key is still unread if `read_page` has filled its page before reaching that key.
+            if saved_value is None or size_bytes >= PAGE_BYTES:
                 return page
-            page.append(each)
-            size_bytes += len(each.content)
+            page.append(saved_value)
+            size_bytes += len(saved_value.content)
     return page
 
 
 async def read_page(keyspace: Keyspace, keys: Sequence[bytes]) -> list[SavedValue]:
-    """Return the values of the first of `keys`, as many as fill a page."""
-    small: dict[bytes, SavedValue | None] = {}
+    """Return the values of `keys` in order, but only as many as fill one page.
+
+    Keys without parts are read concurrently. Keys with parts may be huge, and are read one by one.
+    """
+    small_values: dict[bytes, SavedValue | None] = {}  # None: the key has parts.
     size_bytes = 0
 
     async def read_small(key: bytes) -> None:
         nonlocal size_bytes
         if size_bytes < PAGE_BYTES:
-            value = small[key] = await _read(keyspace, key, with_parts=False)
+            value = small_values[key] = await _read(keyspace, key, with_parts=False)
             size_bytes += len(value.content) if value else 0
 
     await for_each(keys, read_small, at_a_time=READS_AT_A_TIME)
+
     page = []
     size_bytes = 0
     for key in keys:
-        if key not in small or size_bytes >= PAGE_BYTES:
+        # `read_small` has skipped the keys that came after a page's worth of bytes.
+        if key not in small_values or size_bytes >= PAGE_BYTES:
             break
-        value = small[key] or await _read(keyspace, key, with_parts=True)
+        value = small_values[key] or await _read(keyspace, key, with_parts=True)
         assert value is not None
         page.append(value)
         size_bytes += len(value.content)
@@ -111,10 +131,13 @@ async def read_page(keyspace: Keyspace, keys: Sequence[bytes]) -> list[SavedValu
 
 
 async def _read(keyspace: Keyspace, key: bytes, *, with_parts: bool) -> SavedValue | None:
-    """Return the value of `key`; None if it has parts, unless `with_parts`."""
+    """Return `key` in the form for a backup; None if it has parts and `with_parts` is false.
+
+    If the key cannot be decoded, the result has the error as its `fault`.
+    """
     found: SavedValue | None = None
 
-    def look(document: Document | None, now_ms: int) -> KeyOutcome:
+    def capture_value(document: Document | None, now_ms: int) -> KeyOutcome:
         nonlocal found
         content = b"" if document is None else document.content
         is_wanted = with_parts or isinstance(content, bytes) or not content.parts.names
@@ -122,17 +145,17 @@ async def _read(keyspace: Keyspace, key: bytes, *, with_parts: bool) -> SavedVal
         return KeyOutcome(document, None)
 
     try:
-        await _database_of(keyspace, key).change(key[1:], look)
+        await _database_of(keyspace, key).change(key[1:], capture_value)
     except CommandError as error:
         return SavedValue(key, fault=str(error))
     return found
 
 
 async def write_page(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[str]:
-    """Carry out `writes`, and return for each its `CopyOutcome` or its fault.
+    """Execute `writes`, and return for each its `CopyOutcome`, or the message of its error.
 
     Raises:
-        ValuesError: the cluster takes no writes now; some may have been made.
+        ValuesError: the cluster accepts no writes now; some of `writes` may have been made.
     """
     outcomes: list[str] = []
     for start in range(0, len(writes), WRITES_AT_A_TIME):
@@ -141,58 +164,68 @@ async def write_page(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[s
 
 
 async def _write_batch(keyspace: Keyspace, writes: Sequence[ValueWrite]) -> list[str]:
-    """Submit all `writes` at once; only those that have to be divided get a task."""
+    """Submit all `writes` at once, like `write_page`. Only the large ones get a task each."""
     outcomes = [""] * len(writes)
-    large = []
+    large_indexes = []
     steps: dict[int, tuple[Keyspace, KeyEdit]] = {}
     refusals: list[Exception] = []
 
-    def fail(number: int, error: Exception) -> None:
-        outcomes[number] = str(error)
-        is_of_key = isinstance(error, ValuesError) and error.code == "ERR"
-        if not (is_of_key or isinstance(error, (CommandError, ValueError))):
+    def record_error(index: int, error: Exception) -> None:
+        outcomes[index] = str(error)
+        # An error that concerns only this key, such as its size, is just its outcome. Any other
+        # error means that the cluster refuses writes, and fails the whole batch.
+        is_key_error = isinstance(error, ValuesError) and error.code == "ERR"
+        if not (is_key_error or isinstance(error, (CommandError, ValueError))):
             refusals.append(error)
 
-    async def write_large(number: int) -> None:
-        database, step = steps[number]
+    async def write_large(index: int) -> None:
+        database, step = steps[index]
         try:
-            outcomes[number] = cast("bytes", await database.change(*step)).decode()
+            outcomes[index] = cast("bytes", await database.change(*step)).decode()
         except (CommandError, ValuesError) as error:
-            fail(number, error)
+            record_error(index, error)
 
-    for number, write in enumerate(writes):
+    for index, write in enumerate(writes):
         try:
-            steps[number] = _database_of(keyspace, write.value.key), _edit(write)
+            steps[index] = _database_of(keyspace, write.value.key), _edit(write)
         except (CommandError, ValueError) as error:
-            fail(number, error)
+            record_error(index, error)
+
     answers = await answers_of([partial(database.ask, step) for database, step in steps.values()])
-    for (number, (database, step)), answer in zip(steps.items(), answers, strict=True):
+    for (index, (database, step)), answer in zip(steps.items(), answers, strict=True):
         if isinstance(answer, Exception):
-            fail(number, answer)
+            record_error(index, answer)
         elif isinstance(answer, NeedsTask):
-            large.append(number)
+            large_indexes.append(index)
         else:
             database.announce(step.key, answer.events)
-            outcomes[number] = cast("bytes", answer.reply).decode()
-    await for_each(large, write_large, at_a_time=WRITES_AT_A_TIME)
+            outcomes[index] = cast("bytes", answer.reply).decode()
+
+    await for_each(large_indexes, write_large, at_a_time=WRITES_AT_A_TIME)
     if refusals:
         raise refusals[0]
     return outcomes
 
 
 def _edit(write: ValueWrite) -> KeyEdit:
+    """Return the step that stores or deletes a key as `write` asks; its reply is a `CopyOutcome`.
+
+    The step changes the key only if its content has the digest that `write` expects.
+    """
     value = write.value
-    uid = os.urandom(16)
+    stream_uid = os.urandom(16)
     unpacked = unpack_content(value.content) if value.content else None
 
     def put(document: Document | None, now_ms: int) -> KeyOutcome:
         outcome = outcome_of(write, _saved(value.key, document, now_ms))
         if outcome not in WRITTEN:
             return KeyOutcome(document, outcome.encode())
-        if unpacked is None:
+        if unpacked is None:  # A write without content asks for the deletion of the key.
             return KeyOutcome(None, outcome.encode(), ("del", DELETED_BY_NAME))
-        new = Document(_content(*unpacked, uid), min(value.expires_at_ms, 2**63 - 1))
-        return KeyOutcome(new, outcome.encode(), ("restore",))
+        new_document = Document(
+            _content(*unpacked, stream_uid), min(value.expires_at_ms, 2**63 - 1)
+        )
+        return KeyOutcome(new_document, outcome.encode(), ("restore",))
 
     return KeyEdit(value.key[1:], put)
 
@@ -204,6 +237,7 @@ def _database_of(keyspace: Keyspace, key: bytes) -> Keyspace:
 
 
 def _saved(key: bytes, document: Document | None, now_ms: int) -> SavedValue:
+    """Return `document` in the form for a backup; raise a `MissingError` if it needs its parts."""
     if document is None:
         return SavedValue(key)
     content = document.content
@@ -219,7 +253,11 @@ def _saved(key: bytes, document: Document | None, now_ms: int) -> SavedValue:
     return SavedValue(key, pack_content(type_name(content), body), document.expires_at_ms)
 
 
-def _content(kind: str, body: Any, uid: bytes) -> Content:
+def _content(kind: str, body: Any, stream_uid: bytes) -> Content:
+    """Build a key's content from a backup's `body`, for the Redis type `kind`; see `pack_content`.
+
+    `stream_uid` is the new unique id of the content if that is a stream.
+    """
     match kind:
         case "hash":
             return Fields(body)
@@ -230,6 +268,7 @@ def _content(kind: str, body: Any, uid: bytes) -> Content:
         case "list":
             return Items(body)
         case "stream":
-            entries = (Entry(EntryId(*each), [*fields]) for each, fields in body[1])
-            return EntryStream(uid, EntryId(*body[0]), tail=entries)
+            # The body is the last assigned id, and the entries.
+            entries = (Entry(EntryId(*entry_id), [*fields]) for entry_id, fields in body[1])
+            return EntryStream(stream_uid, EntryId(*body[0]), tail=entries)
     return bytes(body)

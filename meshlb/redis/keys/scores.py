@@ -1,8 +1,9 @@
-"""The elements of a sorted set, and their order.
+"""The elements of a sorted set, and their order by score.
 
-A large set is split into parts by the hashes of its elements (see `elements`), so its order is not
-stored anywhere. A node sorts it once and caches the result as a `Ranking`. For each later command
-it moves only the few elements whose score has changed since.
+A large set is divided into parts, which are separate stored values, by the hashes of its elements'
+names (see `elements`). So its order is not stored anywhere. A node sorts the set once and caches
+the result as a `Ranking`. For each later command it moves only the few elements whose score has
+changed since.
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
@@ -20,26 +21,30 @@ from meshlb.redis.keys.elements import (
 )
 
 Item: TypeAlias = tuple[float, bytes]
-"""A score, and the element that has it."""
+"""A score, and the name of the element that has it."""
 
 _Placed: TypeAlias = Mapping[bytes, float | None]
-"""Elements with their scores; None for those that do not exist."""
+"""The scores of elements by their names; None for an element that does not exist."""
 
 
 MOVED_PART: Final = 4
-"""If more than one in this many elements have another score, all are sorted again.
+"""If a set's parts have changed, and more than one in this many elements, it is sorted again.
 
-Otherwise each of them is moved individually.
+Otherwise each changed element is moved individually.
 """
 
 
 class Scores(Elements[float]):
-    """The content of a sorted set."""
+    """The content of a sorted set: the score of each element, by its name."""
 
     find_ranking: "Callable[[], Ranking] | None" = None
-    """Returns the cached order of a divided key."""
+    """A function that returns the node's cached order of this key, if the key has parts."""
     moved: dict[bytes, float | None] | None = None
-    """Former scores of the elements that were changed; None until the order is first used."""
+    """The previous scores of the elements that were changed since the order was last updated.
+
+    A new element has the previous score None. The dict itself is None until the order is first
+    used; before that, changes need no tracking.
+    """
     _ranking: "Ranking | None" = None
 
     def __setitem__(self, element: bytes, score: float) -> None:
@@ -59,26 +64,40 @@ class Scores(Elements[float]):
         return copy
 
     def in_order(self) -> Sequence[Item]:
-        """Return all elements by score, and then by name; valid until something is changed.
+        """Return all elements by score, and then by name; the result is valid until a change.
 
         Raises:
-            MissingError: parts are not loaded, or have to be sorted first.
+            MissingError: parts are not in memory, or a task has to sort them first.
         """
         if self._ranking is None:
-            is_shared = self.division is not None and self.find_ranking is not None
-            self._ranking = self.find_ranking() if is_shared and self.find_ranking else Ranking()
+            # Only a set with parts is large enough to share its order with later commands.
+            if self.division is not None and self.find_ranking is not None:
+                self._ranking = self.find_ranking()
+            else:
+                self._ranking = Ranking()
         return self._ranking.of(self)
 
 
 class Ranking:
-    """The cached order of one sorted set, as the latest command has left it."""
+    """The cached order of one sorted set, as the latest command has left it.
+
+    Each command decodes a `Scores` object of its own. When another such object asks for the order,
+    it is compared with the previous one, and the elements that differ are moved.
+    """
 
     def __init__(self) -> None:
         self._items = SortedList()
+        """The (score, name) of all elements, in order."""
         self._asker: Scores | None = None
-        """The set as the latest command saw it; `_items` matches it, except for its `moved`."""
+        """The set as the latest command saw it.
+
+        `_items` matches this set, except for the changes that it has noted in `Scores.moved`.
+        """
         self._work: tuple[object, Generator[None, None, None]] | None = None
-        """An unfinished sort or comparison, as (part names, generator); commands share it."""
+        """An unfinished sort or comparison, as (the part names that it is for, its generator).
+
+        Commands that need the same work share the generator.
+        """
         self._compared: tuple[Sequence[bytes], Sequence[bytes], set[bytes]] | None = None
         """The last comparison: (old part names, new part names, elements whose scores differ)."""
 
@@ -94,62 +113,83 @@ class Ranking:
                 self._turn_to(scores, scores.division)
             self._asker = scores
             scores.moved = {}
-        elif scores.moved:
-            moved = scores.moved
+        elif scores.moved:  # The same command asks again, after it has changed some scores.
+            old_scores = scores.moved
             scores.moved = {}
-            self._move(moved, {name: scores.get(name) for name in moved})
+            self._move(old_scores, {name: scores.get(name) for name in old_scores})
         items: Sequence[Item] = self._items
         return items
 
     def _move(self, before: _Placed, after: _Placed) -> None:
-        new: list[Item] = []
-        for name, score in after.items():
-            former = before[name]
-            if former != score:
-                if former is not None:
-                    self._items.remove((former, name))
-                if score is not None:
-                    new.append((score, name))
-        self._items.update(new)
+        """Move each element in `after` from its score in `before` to its new score."""
+        to_insert: list[Item] = []
+        for name, new_score in after.items():
+            old_score = before[name]
+            if old_score != new_score:
+                if old_score is not None:
+                    self._items.remove((old_score, name))
+                if new_score is not None:
+                    to_insert.append((new_score, name))
+        self._items.update(to_insert)
 
     def _turn_to(self, scores: Scores, division: Division) -> None:
         """Update the cached order from the previous command's view of the set to `scores`."""
-        names = self._differing(scores, division)
-        if names is None:
+        changed_names = self._differing(scores, division)
+        if changed_names is None:
+            # Sort the parts from scratch. Then only the changes in the key's own value remain.
             contents = division.contents(division.parts.names)
             self._do(division.parts.names, len(contents), self._sorting(division, contents))
-            names = self._differing(scores, division)
+            changed_names = self._differing(scores, division)
         assert self._asker is not None
-        assert names is not None
-        before = {**self._asker.look_up(names), **(self._asker.moved or {})}
-        self._move(before, scores.look_up(before))
+        assert changed_names is not None
 
-    def _do(self, purpose: object, parts: int, steps: Generator[None, None, None]) -> None:
-        """Run `steps` now if there are few parts, or raise an error to have them run in turns."""
-        if parts > PARTS_AT_ONCE_MAX:
-            if self._work is None or self._work[0] != purpose:
-                self._work = purpose, steps
+        # If the previous command changed an element after it last used the order, the order still
+        # has the score from before that change.
+        old_scores = {**self._asker.look_up(changed_names), **(self._asker.moved or {})}
+        self._move(old_scores, scores.look_up(old_scores))
+
+    def _do(self, work_id: object, part_count: int, steps: Generator[None, None, None]) -> None:
+        """Run the generator `steps` now, unless it has to process too many parts.
+
+        Args:
+            work_id: identifies the work, so that an unfinished generator for it is continued.
+            part_count: the number of parts that the work processes.
+
+        Raises:
+            MissingError: the caller has to run the error's `work` in time slices, and then retry.
+        """
+        if part_count > PARTS_AT_ONCE_MAX:
+            if self._work is None or self._work[0] != work_id:
+                self._work = work_id, steps
             raise MissingError((), work=self._work[1])
         for _ in steps:
             pass
 
     def _differing(self, scores: Scores, division: Division) -> set[bytes] | None:
-        """Return the elements whose score may have changed, or None to sort all of them again."""
-        before = self._asker
-        if before is None or before.division is None:
+        """Return the names of the elements whose score may differ from the cached order.
+
+        None means that the whole set has to be sorted again.
+        """
+        previous = self._asker
+        if previous is None or previous.division is None:
             return None
-        names = {name for name, _ in before.items() ^ scores.items()}
-        names |= before.removed() ^ scores.removed()
-        lists = before.parts.names, division.parts.names
-        if lists[0] != lists[1]:
-            there, here = map(set, lists)
-            old = [before.division.find(part) for part in there - here]
-            if None in old or there.isdisjoint(here):
+
+        # Compare the elements and deletions that the two versions have outside their parts.
+        names = {name for name, _ in previous.items() ^ scores.items()}
+        names |= previous.removed() ^ scores.removed()
+
+        # If parts were rewritten, also compare the contents of the removed and the added parts.
+        part_lists = previous.parts.names, division.parts.names
+        if part_lists[0] != part_lists[1]:
+            old_parts, new_parts = map(set, part_lists)
+            removed_contents = [previous.division.find(part) for part in old_parts - new_parts]
+            # Give up if a removed part is no longer in memory, or if all parts are new.
+            if None in removed_contents or old_parts.isdisjoint(new_parts):
                 return None
-            if self._compared is None or self._compared[:2] != lists:
-                new = division.contents(here - there).values()
-                contents = [*filter(None, old), *new]
-                self._do(lists, len(contents), self._comparing(*lists, contents))
+            if self._compared is None or self._compared[:2] != part_lists:
+                added_contents = division.contents(new_parts - old_parts).values()
+                contents = [*filter(None, removed_contents), *added_contents]
+                self._do(part_lists, len(contents), self._comparing(*part_lists, contents))
             assert self._compared is not None
             names |= self._compared[2]
             if len(names) > len(self._items) // MOVED_PART:
@@ -157,19 +197,27 @@ class Ranking:
         return names
 
     def _comparing(
-        self, before: Sequence[bytes], after: Sequence[bytes], contents: Iterable[Content]
+        self, before: Sequence[bytes], new_parts: Sequence[bytes], contents: Iterable[Content]
     ) -> Generator[None, None, None]:
-        """Find the elements that differ, from the `contents` of parts that only one list has."""
+        """Find the elements that differ between two lists of parts, and note them in `_compared`.
+
+        `contents` are those of the parts that only one of the lists has. The generator yields after
+        each of them.
+        """
         items: set[tuple[bytes, float]] = set()
         for content in contents:
             items ^= content.items()  # Items in both versions cancel out.
             yield
-        self._compared = (before, after, {name for name, _ in items})
+        self._compared = (before, new_parts, {name for name, _ in items})
         self._work = None
 
     def _sorting(
         self, division: Division, contents: Mapping[bytes, Content]
     ) -> Generator[None, None, None]:
+        """Rebuild the order from the `contents` of all parts, by a merge sort that can be paused.
+
+        The result lacks the changes that are only in the key's own value.
+        """
         runs: list[Sequence[Item]] = []
         for content in contents.values():
             runs.append(sorted(zip(content.values(), content.keys(), strict=True)))
@@ -180,5 +228,8 @@ class Ranking:
             for one, other in pairs:
                 runs.append(sorted([*one, *other]))
                 yield
-        self._items, self._work = SortedList(*runs), None
+
+        self._items = SortedList(*runs)
+        self._work = None
+        # The order now matches a set that has these parts and no other changes.
         self._asker = Scores().divide(Division(division.parts, contents.get), len(self._items))

@@ -1,8 +1,9 @@
-"""The entries of a stream in the order of their ids, the newest ones in the value of the key.
+"""The entries of a Redis stream, in the order of their ids.
 
-Each XADD rewrites the key's value, so that value has to stay small. Once the newest entries (the
-*tail*) are many or large, they move to a *chunk*: a separate value that is never changed. A chunk
-expires after `CHUNK_S`, even if a key still refers to it.
+Each XADD rewrites the key's value, so that value has to stay small. It holds only the newest
+entries, the tail. Once these are many or large, they move to a chunk: a separate stored value that
+is never changed. Chunks are to a stream what parts are to other large keys (see `elements`). A
+chunk expires after `CHUNK_S`, even if a key still refers to it.
 """
 
 from bisect import bisect_left
@@ -15,23 +16,26 @@ from meshlb.redis.keys.elements import Content, Find, MissingError, contents_of
 
 TAIL_BYTES_MAX: Final = 16 * 1024
 TAIL_ENTRIES_MAX: Final = 100
-"""Limits of the newest entries in the value; beyond them they move to a chunk."""
+"""The limits of the tail, in bytes and in entries; beyond either, its entries move to a chunk."""
 
 CHUNK_S: Final = 24 * 3600
-"""Minimum lifetime of an entry after it has moved to a chunk, unless it is trimmed."""
+"""The minimum lifetime of an entry after it has moved to a chunk, unless it is trimmed."""
 
 _UNDATED: Final = CHUNK_S
-"""The expiry, in 1970, that releases up to 0.8.0 give a chunk made by a command such as EXPIRE."""
+"""A wrong expiry, one day after the start of 1970, which some chunks have.
+
+Releases up to 0.8.0 record it for a chunk that is made during a command such as EXPIRE.
+"""
 
 NUMBER_MAX: Final = 2**64 - 1
-"""Both halves of an entry's id have 64 bits."""
+"""The greatest value of either half of an entry's id, which has 64 bits each."""
 
 _NUMBER_BYTES: Final = 8
 _COUNT_BYTES: Final = 4
 
 
 class EntryId(NamedTuple):
-    """The time at which an entry was added, and its number within that millisecond."""
+    """The time at which an entry was added, and its sequence number within that millisecond."""
 
     ms: int
     number: int
@@ -58,48 +62,50 @@ class Entry(NamedTuple):
 
     @property
     def size_bytes(self) -> int:
-        """Approximate size of the entry."""
+        """The approximate stored size of the entry, including its id and framing."""
         return 24 + sum(map(len, self.fields)) + 3 * len(self.fields)
 
 
 class Chunk(NamedTuple):
-    """A reference to older entries; the id of the first one names the value that has them."""
+    """A stream's reference to a chunk, the separate value that holds some of its older entries."""
 
     first: EntryId
+    """The id of the chunk's first entry, from which the chunk's stored key is derived."""
     entries: int
     expires_at_s: int
-    """Wall clock, seconds since 1970."""
+    """The time at which the chunk expires, in seconds since 1970."""
 
     def has_expired(self, now_s: int) -> bool:
-        """Return whether the value that has the entries may be gone."""
+        """Return whether the value that holds the entries may no longer exist."""
         if self.expires_at_s == _UNDATED:
-            # The value was stored for `CHUNK_S`, some time after the first entry was added. That
-            # entry's id says when, unless the client has chosen it.
+            # The true expiry is unknown, but it is at least `CHUNK_S` after the first entry was
+            # added. That entry's id gives this time, unless the client has chosen the id.
             added_at_s = self.first.ms // 1_000
             return not added_at_s <= now_s < added_at_s + CHUNK_S
         return self.expires_at_s <= now_s
 
 
 class ChunkName(bytes):
-    """The name of a chunk: its stream, the id of its first entry, and its number of entries.
+    """The name of a chunk: its stream's uid, the id of its first entry, and its number of entries.
 
-    Several nodes may store the same chunk at the same moment, with more entries or fewer.
+    Several nodes may store a chunk with the same first entry at the same moment, with more entries
+    or fewer. These versions share one stored key, which is the name without the number of entries.
     """
 
     @classmethod
     def of(cls, uid: bytes, chunk: Chunk) -> Self:
         """Return the name of a chunk of the stream `uid`."""
-        place = b"".join(half.to_bytes(_NUMBER_BYTES) for half in chunk.first)
-        return cls(uid + place + chunk.entries.to_bytes(_COUNT_BYTES))
+        first_id = b"".join(half.to_bytes(_NUMBER_BYTES) for half in chunk.first)
+        return cls(uid + first_id + chunk.entries.to_bytes(_COUNT_BYTES))
 
     @property
     def place(self) -> bytes:
-        """The key of the chunk in the database of chunks."""
+        """The key of the chunk in the hidden database of chunks."""
         return bytes(self[:-_COUNT_BYTES])
 
     @property
     def entries(self) -> int:
-        """How many of the entries that are stored under that key belong to the chunk."""
+        """The number of entries that belong to this chunk; the stored value may have more."""
         return int.from_bytes(self[-_COUNT_BYTES:])
 
 
@@ -116,60 +122,65 @@ class Chunks(NamedTuple):
 
 
 class Chunking(NamedTuple):
-    """New chunks for the newest entries."""
+    """New chunks for the entries of a stream's tail."""
 
     before: Chunks
+    """All chunks of the stream before the move, which applies only while it still has these."""
     after: Chunks
+    """All chunks of the stream after the move."""
     contents: Mapping[bytes, Content]
-    """Contents of the new chunks, by their names: entries by their numbers."""
+    """The contents of the new chunks, by their names. Each maps an index to an entry."""
 
 
 class EntryStream:
-    """The content of a key that holds a stream.
+    """The content of a key that holds a stream: its older entries in chunks, and then its tail.
 
-    An operation that needs entries of chunks which are not loaded raises a `MissingError`, and
-    changes nothing.
+    An operation that needs entries of chunks which are not in memory raises a `MissingError`, and
+    changes nothing. In the private methods, the chunk index `len(chunks)` stands for the tail.
 
     Attributes:
-        uid: names the chunks, together with the ids of their first entries.
+        uid: a unique id of the stream, with which the names of its chunks begin.
         last: the id that was assigned last, even if its entry was deleted since.
-        trimmed: number of entries at the start of the first chunk that were trimmed.
-        chunks: the oldest one first.
-        tail: the newest entries.
+        trimmed: the number of entries at the start of the first chunk that were trimmed.
+        chunks: the references to the chunks, the oldest one first.
+        tail: the newest entries, which are in the key's own value.
         gone: the ids of deleted entries, in order. The entries themselves stay in place, because
             another node may be about to move them to a chunk.
-        find: returns the entries of a chunk by its name, as for elements.
+        find: returns the entries of a chunk, given its name; or None if it is not in memory.
     """
 
     def __init__(
         self,
         uid: bytes,
         last: EntryId = FIRST_ID,
-        trimmed: int = 0,
+        trimmed_count: int = 0,
         chunks: Iterable[Chunk] = (),
         tail: Iterable[Entry] = (),
         gone: Iterable[EntryId] = (),
     ) -> None:
         self.uid = uid
         self.last = last
-        self.trimmed = trimmed
-        self.chunks, self.tail, self.gone = [*chunks], [*tail], [*gone]
+        self.trimmed = trimmed_count
+        self.chunks = [*chunks]
+        self.tail = [*tail]
+        self.gone = [*gone]
         self.find: Find = lambda name: None
         self._stored = last
-        """Id of the last stored entry.
+        """The last id that the stream had before the current command.
 
-        Later ones may never be committed, so no chunk has them yet.
+        Later entries may never be committed, so they must not move to a chunk yet.
         """
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, EntryStream) and self._state() == other._state()
 
     def _state(self) -> tuple[object, ...]:
+        """Return the fields that are stored, in the order of the constructor's parameters."""
         return self.uid, self.last, self.trimmed, self.chunks, self.tail, self.gone
 
     def copied(self) -> "EntryStream":
         """Return a copy that can be changed independently."""
-        copy = EntryStream(*self._state())  # type: ignore[arg-type]  # they come from the same place
+        copy = EntryStream(*self._state())  # type: ignore[arg-type]  # the constructor's arguments
         copy.find = self.find
         copy._stored = self._stored
         return copy
@@ -182,7 +193,7 @@ class EntryStream:
 
     @property
     def length(self) -> int:
-        """Number of entries in the stream."""
+        """The number of entries in the stream, without the trimmed and deleted ones."""
         entries = sum(chunk.entries for chunk in self.chunks) + len(self.tail)
         return entries - self.trimmed - len(self.gone)
 
@@ -190,22 +201,27 @@ class EntryStream:
         self,
         first: EntryId,
         last: EntryId,
-        most: int | None = None,
+        limit: int | None = None,
         *,
         is_reversed: bool = False,
     ) -> list[Entry]:
-        """Return entries from one id to another, `most` at most, newest first if `is_reversed`."""
+        """Return the entries with ids from `first` to `last`, both inclusive.
+
+        The oldest entry comes first, or the newest if `is_reversed`. At most `limit` entries are
+        returned, unless that is None.
+        """
         found: list[Entry] = []
         step = -1 if is_reversed else 1
-        firsts = [*self._firsts(), LAST_ID]
-        for number in range(len(self.chunks) + 1)[::step]:
-            is_tail = number == len(self.chunks)
-            if firsts[number] <= last and (is_tail or firsts[number + 1] > first):
-                entries = self._entries(number)[::step]
+        start_ids = [*self._firsts(), LAST_ID]
+        for chunk_index in range(len(self.chunks) + 1)[::step]:
+            is_tail = chunk_index == len(self.chunks)
+            # Skip the chunks that lie outside the range, so that they need not be fetched.
+            if start_ids[chunk_index] <= last and (is_tail or start_ids[chunk_index + 1] > first):
+                entries = self._entries(chunk_index)[::step]
                 found += [entry for entry in entries if first <= entry.id <= last]
-                if most is not None and len(found) >= most:
+                if limit is not None and len(found) >= limit:
                     break
-        return found[:most]
+        return found[:limit]
 
     def _firsts(self) -> list[EntryId]:
         """Return the id at which each chunk begins, and then the one at which the tail begins."""
@@ -213,12 +229,14 @@ class EntryStream:
         return [*(chunk.first for chunk in self.chunks), tail_start]
 
     def _entries(self, number: int) -> list[Entry]:
-        """Return the remaining entries of a chunk; the number after the last chunk is the tail."""
-        entries = self._all_entries(number)[0 if number else self.trimmed :]
-        gone = {*self.gone}
-        return [entry for entry in entries if entry.id not in gone]
+        """Return the entries of a chunk, or of the tail, that were neither trimmed nor deleted."""
+        trimmed_count = 0 if number else self.trimmed  # Only the first chunk has trimmed entries.
+        entries = self._all_entries(number)[trimmed_count:]
+        deleted_ids = {*self.gone}
+        return [entry for entry in entries if entry.id not in deleted_ids]
 
     def _all_entries(self, number: int) -> Sequence[Entry]:
+        """Return the entries of a chunk, or of the tail, including trimmed and deleted ones."""
         if number == len(self.chunks):
             return self.tail
         name = ChunkName.of(self.uid, self.chunks[number])
@@ -240,34 +258,43 @@ class EntryStream:
 
     def delete(self, ids: Iterable[EntryId]) -> None:
         """Delete the entries with these ids; ids without an entry are ignored."""
-        found = {entry.id for each in ids for entry in self.between(each, each)}
+        found = {entry.id for entry_id in ids for entry in self.between(entry_id, entry_id)}
         self.gone = sorted({*self.gone, *found})
-        self.trim_to(self.length, is_exact=False)
+        self.trim_to(self.length, is_exact=False)  # This drops leading chunks that are now empty.
 
     def trim_to(self, length: int, *, is_exact: bool) -> None:
-        """Trim the stream to `length` entries, or to somewhat more if only whole chunks may go."""
+        """Remove the oldest entries until `length` remain, as XTRIM with MAXLEN does.
+
+        Unless `is_exact`, only whole chunks are removed, so more entries may remain.
+        """
         excess = self.length - length
-        number = 0
-        while number < len(self.chunks) and (count := self._count(number)) <= max(0, excess):
+        chunk_index = 0
+        # Skip the leading chunks whose entries are all in excess.
+        while chunk_index < len(self.chunks):
+            count = self._count(chunk_index)
+            if count > max(0, excess):
+                break
             excess -= count
-            number += 1
+            chunk_index += 1
         if is_exact and excess > 0:
-            entries = self._entries(number)
-            self._cut(number, entries[excess].id if excess < len(entries) else self.last.next())
-        elif number:
-            self._cut(number)
+            entries = self._entries(chunk_index)
+            first_kept_id = entries[excess].id if excess < len(entries) else self.last.next()
+            self._cut(chunk_index, first_kept_id)
+        elif chunk_index:
+            self._cut(chunk_index)
 
     def trim_before(self, first: EntryId, *, is_exact: bool) -> None:
         """Remove entries with ids below `first`; if not `is_exact`, only whole chunks of them."""
-        number = sum(1 for each in self._firsts()[1:] if each <= first)
+        # A chunk can be removed as a whole if the next chunk, or the tail, begins by `first`.
+        chunk_index = sum(1 for start_id in self._firsts()[1:] if start_id <= first)
         if is_exact:
-            self._cut(number, first)
-        elif number:
-            self._cut(number)
+            self._cut(chunk_index, first)
+        elif chunk_index:
+            self._cut(chunk_index)
 
     def drop_expired(self, now_s: int) -> None:
         """Drop the chunks that have expired. Call this before reading or counting entries."""
-        expired = [n for n, chunk in enumerate(self.chunks) if chunk.has_expired(now_s)]
+        expired = [index for index, chunk in enumerate(self.chunks) if chunk.has_expired(now_s)]
         if expired:
             self._cut(expired[-1] + 1)
 
@@ -275,23 +302,30 @@ class EntryStream:
         """Return how many entries of a chunk were neither trimmed nor deleted."""
         count = self.chunks[number].entries - (0 if number else self.trimmed)
         if self.gone:
-            first, end = self._firsts()[number : number + 2]
-            count -= bisect_left(self.gone, end) - bisect_left(self.gone, first)
+            start_id, end_id = self._firsts()[number : number + 2]
+            count -= bisect_left(self.gone, end_id) - bisect_left(self.gone, start_id)
         return count
 
-    def _cut(self, number: int, first: EntryId | None = None) -> None:
-        """Remove all chunks before chunk `number`, and the entries before `first` in that chunk."""
-        start = 0 if number else self.trimmed
-        if first is None:
-            first = self._firsts()[number]
+    def _cut(self, number: int, first_kept_id: EntryId | None = None) -> None:
+        """Remove all chunks before the one at `chunk_index`, and the first entries of that one.
+
+        The entries with ids below `first_kept_id` are removed; none if that is None.
+        """
+        trimmed_count = 0 if number else self.trimmed
+        if first_kept_id is None:
+            first_kept_id = self._firsts()[number]
         else:
-            start = bisect_left(self._all_entries(number), first, start, key=itemgetter(0))
+            trimmed_count = bisect_left(
+                self._all_entries(number), first_kept_id, trimmed_count, key=itemgetter(0)
+            )
+        # Entries of the tail can really be removed. A chunk never changes, so its trimmed entries
+        # are only counted.
         if number == len(self.chunks):
-            del self.tail[:start]
-            start = 0
+            del self.tail[:trimmed_count]
+            trimmed_count = 0
         self.chunks = self.chunks[number:]
-        self.trimmed = start
-        self.gone = self.gone[bisect_left(self.gone, first) :]
+        self.trimmed = trimmed_count
+        self.gone = self.gone[bisect_left(self.gone, first_kept_id) :]
 
     # Chunks ------------------------------------------------------------------------------
 
@@ -302,7 +336,7 @@ class EntryStream:
 
     @property
     def _movable(self) -> list[Entry]:
-        """The entries of the tail that were stored before the present change."""
+        """The entries of the tail from before the current command, which may move to a chunk."""
         return self.tail[: bisect_left(self.tail, self._stored.next(), key=itemgetter(0))]
 
     @property
@@ -313,23 +347,34 @@ class EntryStream:
         return len(entries) >= TAIL_ENTRIES_MAX or size_bytes > TAIL_BYTES_MAX
 
     def plan_parts(self, now_s: int) -> Generator[None, None, Chunking]:
-        """Return new chunks for the tail, which last `CHUNK_S` from `now_s`. Yields after each."""
+        """Build new chunks for the tail, which expire `CHUNK_S` after `now_s`.
+
+        Nothing is stored or changed yet. The generator yields after each chunk, so that it can be
+        paused.
+        """
         movable = self._movable
-        new: list[Chunk] = []
+        new_chunks: list[Chunk] = []
         contents: dict[bytes, Content] = {}
         start = 0
         while start < len(movable):
-            sizes = accumulate(entry.size_bytes for entry in movable[start:][:TAIL_ENTRIES_MAX])
-            count = max(1, sum(1 for size in sizes if size <= 2 * TAIL_BYTES_MAX))
+            # A chunk gets as many entries as fit into twice the tail's size limit, but at least
+            # one, and at most `TAIL_ENTRIES_MAX`.
+            running_sizes = accumulate(
+                entry.size_bytes for entry in movable[start:][:TAIL_ENTRIES_MAX]
+            )
+            count = max(1, sum(1 for size in running_sizes if size <= 2 * TAIL_BYTES_MAX))
             entries = movable[start : start + count]
-            new.append(Chunk(entries[0].id, count, now_s + CHUNK_S))
-            contents[ChunkName.of(self.uid, new[-1])] = dict(enumerate(entries))
+            new_chunks.append(Chunk(entries[0].id, count, now_s + CHUNK_S))
+            contents[ChunkName.of(self.uid, new_chunks[-1])] = dict(enumerate(entries))
             start += count
             yield
-        return Chunking(self.parts, Chunks(self.uid, [*self.chunks, *new]), contents)
+        return Chunking(self.parts, Chunks(self.uid, [*self.chunks, *new_chunks]), contents)
 
     def adopt_parts(self, new: Chunking) -> None:
-        """Use the new chunks, which are stored, unless the stream has changed in the meantime."""
+        """Switch to the chunks of `new`, which the caller has stored, and shorten the tail.
+
+        Nothing happens if the chunks, or the entries that move, have changed since `plan_parts`.
+        """
         moved = [entry for content in new.contents.values() for entry in content.values()]
         if self.parts == new.before and self.tail[: len(moved)] == moved:
             self.chunks = [*new.after.chunks]
@@ -337,5 +382,5 @@ class EntryStream:
 
 
 def next_id(last: EntryId, now_ms: int) -> EntryId:
-    """Return the id for an entry that is added now."""
+    """Return the id for an entry that is added now: it is above `last` even if the clock is not."""
     return max(EntryId(now_ms, 0), last.next())

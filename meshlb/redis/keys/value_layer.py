@@ -1,4 +1,4 @@
-"""A base class for wrappers of `SharedValues`, which delegates what they do not override."""
+"""A base class for wrappers of `SharedValues`, the cluster's replicated key-value store."""
 
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -9,7 +9,10 @@ Below = TypeVar("Below", bound=SharedValues)
 
 
 class ValueLayer(SharedValues, Generic[Below]):
-    """Base class of `Commits` and `TransactionSnapshot`."""
+    """Wraps a `SharedValues`, and forwards its callbacks and status to the wrapped object.
+
+    The subclasses, `Commits` and `TransactionSnapshot`, implement reading and changing keys.
+    """
 
     def __init__(self, values: Below) -> None:
         self._values = values
@@ -17,7 +20,7 @@ class ValueLayer(SharedValues, Generic[Below]):
 
     @property
     def on_stored(self) -> Callable[[bytes], None]:
-        """See `SharedValues`."""
+        """The callback for each key whose record at this node has changed."""
         return self._values.on_stored
 
     @on_stored.setter
@@ -26,7 +29,7 @@ class ValueLayer(SharedValues, Generic[Below]):
 
     @property
     def on_expired(self) -> Callable[[bytes], None]:
-        """See `SharedValues`."""
+        """The callback for each key that has expired; only one node of the cluster calls it."""
         return self._values.on_expired
 
     @on_expired.setter
@@ -35,24 +38,24 @@ class ValueLayer(SharedValues, Generic[Below]):
 
     @property
     def size_bytes(self) -> int:
-        """See `SharedValues`."""
+        """The size of all values and their keys, as far as this node knows them."""
         return self._values.size_bytes
 
     @property
     def room_bytes(self) -> int:
-        """See `SharedValues`."""
+        """The quota for `size_bytes`; beyond it, writes are refused."""
         return self._values.room_bytes
 
     @property
     def may_divide(self) -> bool:
-        """See `SharedValues`."""
+        """Whether all cluster members can read a key that is divided among several values."""
         return self._values.may_divide
 
     def delete_hidden(self, key: bytes) -> None:
-        """See `SharedValues`."""
+        """Permanently delete the value of `key` if it is hidden because it seems expired."""
         self._values.delete_hidden(key)
 
     @property
     def is_final(self) -> bool:
-        """See `SharedValues`."""
+        """Whether answers are final; if not, the cluster's majority may override them later."""
         return self._values.is_final

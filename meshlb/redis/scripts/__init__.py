@@ -1,4 +1,4 @@
-"""Lua scripts that clients send with EVAL, run by Lua itself.
+"""Runs the Lua scripts that Redis clients send with EVAL, in a real Lua interpreter.
 
-A script always ends, and everything it does is one atomic change.
+Limits on time and memory make every script end, and all its effects are one atomic change.
 """

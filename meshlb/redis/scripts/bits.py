@@ -1,4 +1,4 @@
-"""The functions of `bit` for scripts, which work on 32-bit integers as LuaBitOp does."""
+"""The `bit` library of Lua scripts, which works on 32-bit integers as LuaBitOp does."""
 
 from collections.abc import Callable
 from functools import reduce
@@ -15,7 +15,7 @@ _COMBINED: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"bor": or_,
     b"bxor": xor,
 }
-"""Functions that take any number of arguments."""
+"""The functions that take any number of arguments."""
 
 _SHIFTED: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"lshift": lambda number, by: number << by,
@@ -24,16 +24,17 @@ _SHIFTED: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"rol": lambda number, by: number << by | number >> (BITS - by),
     b"ror": lambda number, by: number >> by | number << (BITS - by),
 }
+"""The shifts and rotations, which take a number and a count of bits."""
 
 
 def compute(name: bytes, *arguments: Any) -> int | bytes:
-    """Return the result of the `bit` function `name`.
+    """Return the result of the function `name` of the `bit` library.
 
     Raises:
         ScriptError: an argument is missing, or not a number.
     """
     try:
-        first, *others = [round(float(each)) for each in arguments]
+        first, *others = [round(float(argument)) for argument in arguments]
         number = first & _ALL
         if name in _COMBINED:
             return _signed(reduce(_COMBINED[name], others, number))
@@ -41,15 +42,17 @@ def compute(name: bytes, *arguments: Any) -> int | bytes:
             return _signed(_SHIFTED[name](number, others[0] % BITS))
     except (IndexError, OverflowError, TypeError, ValueError):
         raise ScriptError(f"ERR bad argument to '{name.decode()}' (number expected)") from None
+
     if name == b"tohex":
-        digits = others[0] if others else 8
+        digits = others[0] if others else 8  # A negative count asks for upper case.
         text = f"{number:08x}"[-min(8, abs(digits)) :] if digits else ""
         return (text if digits > 0 else text.upper()).encode()
     if name == b"bswap":
         return _signed(int.from_bytes(number.to_bytes(4), "little"))
-    return _signed(~number if name == b"bnot" else number)
+    return _signed(~number if name == b"bnot" else number)  # The remaining function is `tobit`.
 
 
 def _signed(number: int) -> int:
-    half = 1 << (BITS - 1)
-    return ((number & _ALL) ^ half) - half
+    """Return the low 32 bits of `number` as a signed integer, in two's complement."""
+    sign_bit = 1 << (BITS - 1)
+    return ((number & _ALL) ^ sign_bit) - sign_bit

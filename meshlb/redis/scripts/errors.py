@@ -1,6 +1,7 @@
-"""The errors that a library raises in a script, or that end the script.
+"""The errors of Lua scripts: those that a function such as `cjson.decode` raises, and fatal ones.
 
-This module imports little, because the process that runs scripts loads it.
+This module imports little, because the process that runs scripts loads it, and should start
+quickly.
 """
 
 from typing import Final
@@ -12,8 +13,8 @@ DOES_NOT_COMPILE: Final = "ERR Error compiling script"
 
 
 class ScriptError(MeshlbError):
-    """A script has asked for something impossible; the text is the reply."""
+    """A script has failed, or has asked for something impossible; the message is the reply."""
 
 
 class ScriptAbortedError(ScriptError):
-    """A limit is reached, or the script need not continue; the script cannot catch this error."""
+    """The script has hit a limit, or the node has abandoned it; it cannot catch this error."""

@@ -17,39 +17,46 @@ DEPTH_MAX: Final = 40
 """How deeply tables may be nested."""
 
 JSON_DIGITS: Final = 14
-"""Significant digits of a fraction in `cjson`: 0.1 + 0.2 is written as 0.3."""
+"""The significant digits of a float in `cjson`: 0.1 + 0.2 is written as 0.3."""
 
 SPARSE_RATIO: Final = 2
 SPARSE_MAX: Final = 10
-"""A sparse array is refused if its last index exceeds both this and `SPARSE_RATIO` × its items."""
+"""The limits for an array with gaps, which `cjson.encode` fills with null.
+
+An array is refused if its last index exceeds both `SPARSE_MAX` and `SPARSE_RATIO` times the number
+of its items.
+"""
 
 _SLASHES: Final = str.maketrans({"/": "\\/", "\x7f": "\\u007f"})
-"""The extra escapes of `cjson`. They are safe on whole JSON, as both occur only within strings."""
+"""The characters that `cjson` escapes, but Python's `json` does not.
+
+They can be replaced in a whole JSON text, because both occur only within strings.
+"""
 
 _BYTES: Final = "surrogateescape"
-"""How Python keeps bytes that are not valid text."""
+"""The codec error handler that lets bytes which are not valid UTF-8 pass through a `str`."""
 
 _packer: Final = msgpack.Packer(unicode_errors=_BYTES)
 _short_packer: Final = msgpack.Packer(use_single_float=True)
 
 
 class _Pairs(list[tuple[Any, Any]]):
-    """The pairs of a decoded object or map."""
+    """The (key, value) pairs of a decoded JSON object or msgpack map, as distinct from an array."""
 
 
 _reader: Final = json.JSONDecoder(parse_int=float, strict=False, object_pairs_hook=_Pairs)
 
 
 class Formats:
-    """Converts the values of one Lua state.
+    """Converts the values of one Lua state to and from JSON and msgpack.
 
     Attributes:
-        null: the Lua value that stands for JSON's null.
+        null: the Lua value that stands for JSON's null (`cjson.null`).
     """
 
     def __init__(self, lua: Any) -> None:
         self._table = lua.table_from
-        self.null = lua.execute(b"return newproxy(true)")
+        self.null = lua.execute(b"return newproxy(true)")  # A unique userdata with a metatable.
 
     def to_json(self, value: Any) -> bytes:
         """Implement `cjson.encode`."""
@@ -71,13 +78,13 @@ class Formats:
         """Implement `cmsgpack.unpack`, `unpack_one` and `unpack_limit`.
 
         Args:
-            data: has one value after the other.
+            data: a sequence of msgpack values.
             limit: how many values to return; 0 for all.
-            offset: where the first one begins.
+            offset: the position in `data` at which the first value begins.
 
         Returns:
-            A table with the values, their number as `n`, and as `next` the offset after the last of
-            them, which is -1 at the end.
+            A Lua table with the values. Its field `n` is their number, and `next` is the offset
+                after the last of them, or -1 if that is the end of `data`.
         """
         if limit < 0 or not 0 <= offset <= len(data):
             raise ScriptError(f"ERR cmsgpack.unpack: invalid offset {offset} or limit {limit}")
@@ -89,22 +96,26 @@ class Formats:
             object_pairs_hook=_Pairs,
         )
         unpacker.feed(data)
-        found = []
-        end = 0
+
+        values = []
+        consumed_bytes = 0
         try:
             for value in unpacker:
-                found.append(self._as_lua(value, None))
-                end = unpacker.tell()
-                if len(found) == limit:
+                values.append(self._as_lua(value, None))
+                consumed_bytes = unpacker.tell()
+                if len(values) == limit:
                     break
         except (ValueError, RecursionError) as error:
             reason = str(error) or "bad data format in input"
             raise ScriptError(f"ERR cmsgpack.unpack: {reason}") from None
-        if end < len(data) and not 0 < len(found) == limit:
+
+        # If bytes are left over although the limit was not reached, the last value is truncated.
+        has_reached_limit = 0 < len(values) == limit
+        if consumed_bytes < len(data) and not has_reached_limit:
             raise ScriptError("ERR cmsgpack.unpack: missing bytes in input")
-        table = self._table(found)
-        table[b"n"] = len(found)
-        table[b"next"] = offset + end if end < len(data) else -1
+        table = self._table(values)
+        table[b"n"] = len(values)
+        table[b"next"] = offset + consumed_bytes if consumed_bytes < len(data) else -1
         return table
 
     def _as_lua(self, value: Any, null: Any) -> Any:
@@ -121,23 +132,28 @@ class Formats:
         if kind is str:
             return value.encode(errors=_BYTES)
         if kind is _Pairs:
-            pairs = {self._as_lua(key, None): self._as_lua(each, null) for key, each in value}
+            pairs = {self._as_lua(key, None): self._as_lua(item, null) for key, item in value}
             if not all(map(_is_key, pairs)):
                 raise ValueError("a key is neither text nor a number")
             return self._table(pairs)
         if kind is list:
-            return self._table([self._as_lua(each, null) for each in value])
+            return self._table([self._as_lua(item, null) for item in value])
         if value is None:
             return null
         raise ValueError("a value has a type that Lua does not have")
 
 
 def _is_key(value: Any) -> bool:
+    """Return whether a decoded value can be the key of a Lua table."""
     return type(value) in (bytes, bool) or (type(value) is float and not math.isnan(value))
 
 
 def _items(table: Any, depth: int) -> tuple[list[tuple[Any, Any]], int | None]:
-    """Return the pairs of a table and its last index, or None for the index of a non-list."""
+    """Return (the pairs of a Lua table, its highest index).
+
+    The index is 0 for an empty table, and None if the table is not an array: that is, if it has a
+    key that is not a positive integer. `depth` is how deeply the table is nested.
+    """
     if depth > DEPTH_MAX:
         raise ScriptError(f"ERR a table may have at most {DEPTH_MAX} levels")
     items = [*table.items()]
@@ -162,21 +178,23 @@ def _plain(value: Any, depth: int = 0) -> Any:
         return None
     if kind != "table":
         raise ScriptError(f"ERR Cannot serialise {kind}: type not supported")
-    items, end = _items(value, depth)
-    if end:
-        if end > max(SPARSE_MAX, SPARSE_RATIO * len(items)):
+
+    items, last_index = _items(value, depth)
+    if last_index:  # The table is an array. An empty table becomes an object, as in `cjson`.
+        if last_index > max(SPARSE_MAX, SPARSE_RATIO * len(items)):
             raise ScriptError("ERR Cannot serialise table: excessively sparse array")
-        texts = {key: _plain(each, depth + 1) for key, each in items}
-        return [texts.get(number) for number in range(1, end + 1)]
+        by_index = {key: _plain(item, depth + 1) for key, item in items}
+        return [by_index.get(index) for index in range(1, last_index + 1)]
     if any(isinstance(key, bool) or not isinstance(key, bytes | int | float) for key, _ in items):
         raise ScriptError("ERR Cannot serialise table: table key must be a number or string")
-    return {_plain(key): _plain(each, depth + 1) for key, each in items}
+    return {_plain(key): _plain(item, depth + 1) for key, item in items}
 
 
 def _packed(value: Any, depth: int = 0) -> bytes:
+    """Return a Lua value as msgpack. A value that has no such form, like a function, is nil."""
     packer: Any = _packer
     if isinstance(value, bytes):
-        value = value.decode(errors=_BYTES)
+        value = value.decode(errors=_BYTES)  # A Lua string is packed as `str`, not as `bin`.
     elif isinstance(value, float):
         packer = _short_packer if _is_short(value) else _packer
     elif not isinstance(value, int):
@@ -188,13 +206,13 @@ def _packed(value: Any, depth: int = 0) -> bytes:
 
 
 def _packed_table(table: Any, depth: int) -> bytes:
-    items, end = _items(table, depth)
-    if end == len(items):
-        parts = [_packer.pack_array_header(end)]
-        parts += [_packed(each, depth + 1) for _, each in sorted(items, key=lambda item: item[0])]
+    items, last_index = _items(table, depth)
+    if last_index == len(items):  # The table is an array without gaps.
+        parts = [_packer.pack_array_header(last_index)]
+        parts += [_packed(item, depth + 1) for _, item in sorted(items, key=lambda pair: pair[0])]
     else:
         parts = [_packer.pack_map_header(len(items))]
-        parts += [_packed(each, depth + 1) for item in items for each in item]
+        parts += [_packed(key_or_value, depth + 1) for pair in items for key_or_value in pair]
     return b"".join(parts)
 
 

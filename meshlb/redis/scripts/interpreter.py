@@ -1,7 +1,8 @@
-"""Runs scripts in Lua, within limits of instructions and memory.
+"""Runs the scripts of Redis clients in Lua, within limits of instructions and memory.
 
 Replies are converted to and from Lua values as in Redis. `sandbox.lua` defines what a script may
-use, and the caller supplies `redis.call`. This code runs in a separate `process`.
+use, and the caller supplies `redis.call`. This code runs outside the node, in a separate process
+(see `process`). It embeds Lua 5.1 with the library lupa.
 """
 
 import math
@@ -19,43 +20,44 @@ from meshlb.redis.scripts.formats import DEPTH_MAX, Formats
 from meshlb.redis.scripts.statements import marked
 
 STEPS_MAX: Final = 5_000_000
-"""Instructions of one run, some 50 ms.
+"""The most Lua instructions in one run of a script, which take some 50 ms.
 
-A script that exceeds this or one of the next limits ends with an error.
+A script that exceeds this or one of the following limits ends with an error.
 """
 
 CALLS_MAX: Final = 20_000
-"""Commands of one run."""
+"""The most Redis commands in one run of a script."""
 
 CALL_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Size of one command with its arguments. A value has at most 1 MiB, and MSET stores several."""
+"""The size of a command with its arguments. A value has at most 1 MiB; MSET stores several."""
 
 MEMORY_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Lua's memory during one run, including all scripts that are kept compiled."""
+"""The limit of Lua's memory during a run, including all scripts that are kept compiled."""
 
 REPLY_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Size of the value that a script returns."""
+"""The limit for the size of the value that a script returns."""
 
 REPLY_BYTES_EACH: Final = 16
-"""Overhead of each value in the reply, in addition to its bytes."""
+"""The size that is counted for each value in the reply, in addition to its bytes."""
 
 Answer: TypeAlias = Any
-"""A reply in the form in which it is passed between the processes.
+"""A Redis reply, in the form in which it is passed between the node and the script process.
 
-It is None, an integer, bytes, a list of answers, a text for a status such as OK, or
+It is None, an integer, bytes, a list of replies, a `str` for a status such as OK, or
 `{"err": text}` for an error.
 """
 
 RedisCall: TypeAlias = Callable[[list[bytes]], Answer]
-"""Executes a command; raises `ScriptAbortedError` if the script has to end."""
+"""A function that executes a command; it raises `ScriptAbortedError` if the script has to end."""
 
 
-def _no_attributes(of: object, name: object, is_setting: bool) -> Any:
+def _no_attributes(python_object: object, name: object, is_setting: bool) -> Any:
+    """Refuse every access from Lua to an attribute of a Python object; this is lupa's filter."""
     raise AttributeError("scripts cannot access Python attributes")
 
 
 class Interpreter:
-    """One Lua state, which keeps all scripts; each run has variables of its own.
+    """One Lua state, which keeps all compiled scripts. Each run has its own global variables.
 
     Lua's memory is limited only while it executes instructions. If the limit were hit while lupa
     converts a value between two instructions, nothing would catch Lua's error, and Lua would abort
@@ -68,7 +70,7 @@ class Interpreter:
             register_eval=False,
             register_builtins=False,
             attribute_filter=_no_attributes,
-            max_memory=0,
+            max_memory=0,  # No limit for now; `sandbox.lua` switches it on and off.
         )
         self._call: RedisCall = lambda words: None
         self._post: RedisCall = self._call
@@ -76,23 +78,28 @@ class Interpreter:
         self._limit = partial(self._lua.set_max_memory, MEMORY_BYTES_MAX)
         self._unlimit = partial(self._lua.set_max_memory, 0)
         self._ending: ScriptAbortedError | None = None
+        """The error that has aborted the current run, if any."""
+
         sandbox = package_file(__package__, "sandbox.lua")
         formats = Formats(self._lua)
-        tools: tuple[Callable[..., Any], ...] = (
+        # The Python functions behind the scripts' libraries, in the order that `sandbox.lua` takes.
+        python_functions: tuple[Callable[..., Any], ...] = (
             self._called,
+            # The same, with the arguments in a Lua table, whose indexes begin at 1.
             lambda words, count: self._called(*(words[n + 1] for n in range(count))),
             lambda *words: self._post(self._request(words)),
             formats.to_json,
             lambda text: formats.from_json(_argument(text)),
             formats.pack,
-            lambda data, *part: formats.unpack(_argument(data), *map(_whole, part)),
+            lambda data, *numbers: formats.unpack(_argument(data), *map(_whole, numbers)),
             _sha1,
             bits.compute,
         )
         self._compile, self._start = self._lua.execute(
-            sandbox, formats.null, self._limit, self._unlimit, *map(self._safe, tools)
+            sandbox, formats.null, self._limit, self._unlimit, *map(self._safe, python_functions)
         )
         self._scripts: dict[bytes, Any] = {}
+        """The compiled scripts, by their SHA-1 hashes."""
 
     @property
     def memory_bytes(self) -> int:
@@ -105,20 +112,24 @@ class Interpreter:
         return name in self._scripts
 
     def load(self, name: bytes, text: bytes) -> None:
-        """Compile a script, and keep it.
+        """Compile the script `text`, and keep it under `name`, which is its hash.
 
         Raises:
             ScriptError: it is not valid Lua.
         """
-        if text.startswith(b"#!"):
+        if text.startswith(b"#!"):  # Redis' shebang line is not Lua, so make it a comment.
             text = b"--" + text
-        if text.startswith(b"\x1b"):
+        if text.startswith(b"\x1b"):  # Lua's bytecode begins with this byte.
             raise ScriptError(f"{DOES_NOT_COMPILE}: it must be source text, not bytecode")
-        found = self._within_limits(self._compile, text)
-        if isinstance(found, tuple):
-            raise ScriptError(f"{DOES_NOT_COMPILE} (new function): {_shown(found[1])}")
-        faster = self._within_limits(self._compile, marked(text))
-        self._scripts[name] = found if isinstance(faster, tuple) else faster
+
+        # `_compile` returns a Lua function, or the tuple (None, error message).
+        compiled = self._within_limits(self._compile, text)
+        if isinstance(compiled, tuple):
+            raise ScriptError(f"{DOES_NOT_COMPILE} (new function): {_shown(compiled[1])}")
+
+        # Prefer a rewritten version, which does not wait for replies that it ignores.
+        optimised = self._within_limits(self._compile, marked(text))
+        self._scripts[name] = compiled if isinstance(optimised, tuple) else optimised
 
     def run(
         self,
@@ -129,13 +140,16 @@ class Interpreter:
         call: RedisCall,
         post: RedisCall | None = None,
     ) -> Answer:
-        """Run a script that was loaded, and return its reply.
+        """Run the script that `load` has stored under `name`, and return its reply.
 
         Args:
+            keys: the script's KEYS.
+            arguments: the script's ARGV.
             seed: the seed of its random numbers.
             call: implements `redis.call`.
-            post: replaces `call` where the script neither uses the answer nor catches an error.
-                If the command fails, the caller has to treat that as the script's error.
+            post: replaces `call` where the script neither uses the reply nor catches an error, so
+                the command may be executed later. If it fails, the caller has to treat that as the
+                script's error.
 
         Raises:
             ScriptError: the script fails, or one of its commands does.
@@ -144,21 +158,30 @@ class Interpreter:
         self._calls = 0
         self._ending = None
         self._post = post or (lambda request: self._as_value(call(request)))
-        table = self._lua.table_from
+        make_table = self._lua.table_from
         result = self._within_limits(
-            self._start, self._scripts[name], table(keys), table(arguments), STEPS_MAX, seed
+            self._start,
+            self._scripts[name],
+            make_table(keys),
+            make_table(arguments),
+            STEPS_MAX,
+            seed,
         )
+
         if self._ending is not None:
             raise self._ending
-        is_well, found = result
-        if is_well:
-            return _Reply().answer(found)
-        if found == b"not enough memory":
+        succeeded, value = result
+        if succeeded:
+            return _Reply().answer(value)
+
+        # The script has raised `value`. An error table, as from `redis.call`, has its own code.
+        if value == b"not enough memory":
             raise _out_of_memory()
-        error = _held(found).get(b"err") if lua51.lua_type(found) == "table" else None
-        raise ScriptError(_shown(error) if isinstance(error, bytes) else f"ERR {_shown(found)}")
+        error = _held(value).get(b"err") if lua51.lua_type(value) == "table" else None
+        raise ScriptError(_shown(error) if isinstance(error, bytes) else f"ERR {_shown(value)}")
 
     def _within_limits(self, function: Any, *arguments: Any) -> Any:
+        """Call a function of `sandbox.lua`, and turn Lua's errors into `ScriptError`s."""
         try:
             return function(*arguments)
         except (lua51.LuaMemoryError, MemoryError):
@@ -166,14 +189,18 @@ class Interpreter:
         except lua51.LuaError as error:
             raise ScriptError(f"ERR {error}") from None
         finally:
-            self._unlimit()
+            self._unlimit()  # After an error, the Lua code may have left the memory limit on.
 
     # Functions that scripts call ---------------------------------------------------------
 
     def _safe(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Make `function` return errors as tables; `sandbox.lua` lifts the memory limit for it."""
+        """Wrap `function` for Lua, so that it returns an error as the table `{err = text}`.
 
-        def safe(*arguments: Any) -> Any:
+        The table also has `ends = true` if the script is aborted, and must not continue.
+        `sandbox.lua` lifts the memory limit while the function runs.
+        """
+
+        def wrapper(*arguments: Any) -> Any:
             try:
                 return function(*arguments)
             except Exception as error:  # The exception itself must not reach the script.
@@ -181,21 +208,25 @@ class Interpreter:
                     error = _out_of_memory()
                 if isinstance(error, ScriptAbortedError):
                     self._ending = self._ending or error
-                answer: dict[bytes, bytes | bool] = {b"err": str(error).encode(errors="replace")}
+                error_table: dict[bytes, bytes | bool] = {
+                    b"err": str(error).encode(errors="replace")
+                }
                 if self._ending is not None:
-                    answer[b"ends"] = True
-                return self._lua.table_from(answer)
+                    error_table[b"ends"] = True
+                return self._lua.table_from(error_table)
 
-        return safe
+        return wrapper
 
     def _called(self, *words: Any) -> Any:
+        """Implement `redis.call`: execute the command `words`, and return its reply for Lua."""
         return self._as_value(self._call(self._request(words)))
 
     def _request(self, words: Sequence[Any]) -> list[bytes]:
+        """Convert the arguments of `redis.call` to bytes, and enforce the limits on commands."""
         self._calls += 1
         if self._calls > CALLS_MAX:
             raise ScriptAbortedError("ERR the script calls too many commands")
-        request = [each if type(each) is bytes else _argument(each) for each in words]
+        request = [word if type(word) is bytes else _argument(word) for word in words]
         if sum(map(len, request)) > CALL_BYTES_MAX:
             raise ScriptError(
                 f"ERR a command in a script may have at most {CALL_BYTES_MAX:,} bytes"
@@ -207,14 +238,14 @@ class Interpreter:
         match answer:
             case bytes() | int():
                 return answer
-            case None:
+            case None:  # As in Redis, a nil reply becomes Lua's false.
                 return False
             case str():
                 return self._lua.table_from({b"ok": answer.encode(errors="replace")})
             case dict():
                 return self._lua.table_from({b"err": answer["err"].encode(errors="replace")})
             case list():
-                return self._lua.table_from([self._as_value(each) for each in answer])
+                return self._lua.table_from([self._as_value(item) for item in answer])
         return answer
 
 
@@ -227,6 +258,7 @@ def _sha1(text: Any) -> bytes:
 
 
 def _argument(value: Any) -> bytes:
+    """Convert a Lua string or number to bytes, as Redis does with the arguments of a command."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -243,19 +275,20 @@ def _whole(number: Any) -> int:
 def _held(table: Any) -> dict[Any, Any]:
     """Return the raw pairs of a table, without its metatable, and without boolean keys.
 
-    Python would treat the key true as 1.
+    A Python dict would confuse the key `true` with the index 1.
     """
-    return {key: each for key, each in table.items() if not isinstance(key, bool)}
+    return {key: value for key, value in table.items() if not isinstance(key, bool)}
 
 
-def _shown(error: Any) -> str:
-    return error.decode(errors="replace") if isinstance(error, bytes) else str(error)
+def _shown(value: Any) -> str:
+    """Return a value from Lua as text, such as for an error message."""
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
 class _Reply:
     """Converts the result of a script into the client's reply, and limits its size.
 
-    Nested lists may produce far more than the length of the script.
+    With nested lists, even a short script can produce a huge reply.
     """
 
     def __init__(self) -> None:
@@ -266,20 +299,24 @@ class _Reply:
         self._size_bytes += REPLY_BYTES_EACH + (len(value) if isinstance(value, bytes) else 0)
         if self._size_bytes > REPLY_BYTES_MAX or depth > DEPTH_MAX:
             raise ScriptError("ERR the script's result is too large")
+
         if isinstance(value, bool):
             return 1 if value else None
         if isinstance(value, int | float):
+            # A number that does not fit into 64 bits becomes the smallest 64-bit integer.
             return int(value) if math.isfinite(value) and abs(value) < 2**63 else -(2**63)
         if lua51.lua_type(value) != "table":
             return value if isinstance(value, bytes) else None
-        found = _held(value)
-        if isinstance(error := found.get(b"err"), bytes):
+
+        # A table is an error, a status or a float if it has the field for that; otherwise a list.
+        fields = _held(value)
+        if isinstance(error := fields.get(b"err"), bytes):
             return {"err": _shown(error)}
-        if isinstance(status := found.get(b"ok"), bytes):
+        if isinstance(status := fields.get(b"ok"), bytes):
             return _shown(status)
-        if isinstance(number := found.get(b"double"), int | float):
+        if isinstance(number := fields.get(b"double"), int | float):
             return float(number)
         items: list[Answer] = []
-        while (item := found.get(len(items) + 1)) is not None:
+        while (item := fields.get(len(items) + 1)) is not None:
             items.append(self.answer(item, depth + 1))
         return items

@@ -1,4 +1,4 @@
-"""The scripts that clients have sent, by their hashes, for EVALSHA."""
+"""A node's cache of the Lua scripts that clients have sent, by their hashes, for EVALSHA."""
 
 from collections.abc import Iterable
 from hashlib import sha1
@@ -7,27 +7,27 @@ from typing import Final, NamedTuple
 from meshlb.redis.keys.changes import CommandError
 
 SCRIPT_BYTES_MAX: Final = 256 * 1024
-"""Size of one script; those of job queues have some 20 KiB. A longer one is refused."""
+"""The longest script; a longer one is refused. The scripts of job queues have some 20 KiB."""
 
 SCRIPTS_MAX: Final = 500
-"""Scripts that are cached.
+"""The most scripts in the cache.
 
-Beyond this or the next limit, the least recently used ones are dropped. Scripts of SCRIPT LOAD go
-last, because not all programs send them again.
+Beyond this limit or `TEXTS_BYTES_MAX`, the least recently used scripts are dropped. Those from
+SCRIPT LOAD are dropped last, because not all clients send them again.
 """
 
 TEXTS_BYTES_MAX: Final = 32 * 1024 * 1024
-"""Total size of the cached scripts."""
+"""The limit for the total size of the cached scripts."""
 
 FLAGS: Final = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
-"""Flags that a script may declare. Only `no-writes` makes a difference here."""
+"""The flags that a script may declare in its shebang line. Only `no-writes` has an effect."""
 
 
 class Script(NamedTuple):
     """A client's script."""
 
     name: bytes
-    """The SHA-1 hash of its text."""
+    """The SHA-1 hash of the script's text, in hexadecimal digits."""
     text: bytes
     is_reading: bool = False
     """Whether the script has declared that it changes nothing."""
@@ -49,20 +49,23 @@ class Library:
     """The cached scripts, by their hashes.
 
     Attributes:
-        roaming: hashes of the scripts that have used keys which were not passed to them.
-        slow: hashes of the scripts whose last run was too long to be made within consensus.
+        roaming: the hashes of the scripts that have used keys which were not in their KEYS. These
+            scripts run as transactions.
+        slow: the hashes of the scripts whose last run took too long to be made inside consensus,
+            where it blocks the event loop. These scripts start in a task.
     """
 
     def __init__(self) -> None:
         self._scripts: dict[bytes, Script] = {}
-        """The scripts in the order of their last use."""
+        """The scripts by their hashes; the least recently used one comes first."""
         self._loaded: set[bytes] = set()
+        """The hashes of the scripts that came from SCRIPT LOAD."""
         self._size_bytes = 0
         self.roaming: set[bytes] = set()
         self.slow: set[bytes] = set()
 
     def add(self, script: Script, *, is_loaded: bool = False) -> None:
-        """Cache a script; `is_loaded` means that it came from SCRIPT LOAD."""
+        """Cache `script` as the most recently used one, and evict others if the cache is full."""
         if self._scripts.pop(script.name, None) is None:
             self._size_bytes += len(script.text)
         self._scripts[script.name] = script
@@ -72,7 +75,11 @@ class Library:
             self._forget_one(but=script.name)
 
     def get(self, name: bytes) -> Script:
-        """Return the script with that hash."""
+        """Return the script with the hash `name`, and mark it as the most recently used one.
+
+        Raises:
+            CommandError: the script is not cached (NOSCRIPT).
+        """
         name = name.lower()
         script = self._scripts.pop(name, None)
         if script is None:
@@ -87,11 +94,15 @@ class Library:
         return len(self._scripts)
 
     def state(self) -> list[tuple[bytes, bool]]:
-        """Return the texts in the order of their last use, and whether each was loaded."""
+        """Return the cache's content, which an upgrade hands to the new process.
+
+        Each item is (a script's text, whether it came from SCRIPT LOAD). The least recently used
+        script comes first.
+        """
         return [(script.text, name in self._loaded) for name, script in self._scripts.items()]
 
     def restore(self, state: Iterable[tuple[bytes, bool]]) -> None:
-        """Cache the scripts that `state` has returned, in this process or in another."""
+        """Cache the scripts that `Library.state` has returned, in this process or in another."""
         for text, is_loaded in state:
             self.add(script_of(text), is_loaded=is_loaded)
 
@@ -104,28 +115,33 @@ class Library:
         self._size_bytes = 0
 
     def reject(self, name: bytes) -> None:
-        """Drop a script of EVAL that does not compile; SCRIPT LOAD has checked its own."""
+        """Drop a script that EVAL has cached, but that does not compile.
+
+        A script from SCRIPT LOAD stays, because that command has compiled it before caching it.
+        """
         if name in self._scripts and name not in self._loaded:
             self._forget(name)
 
     def _forget_one(self, *, but: bytes) -> None:
-        others = (name for name in self._scripts if name not in self._loaded and name != but)
-        self._forget(next(others, None) or next(iter(self._scripts)))
+        """Drop the least recently used script, preferring one that is not from SCRIPT LOAD."""
+        candidates = (name for name in self._scripts if name not in self._loaded and name != but)
+        self._forget(next(candidates, None) or next(iter(self._scripts)))
 
     def _forget(self, name: bytes) -> None:
         self._size_bytes -= len(self._scripts.pop(name).text)
         self._loaded.discard(name)
-        # A script that was still running when it was dropped may have been noted since.
-        self.roaming = {each for each in self.roaming if each in self._scripts}
-        self.slow = {each for each in self.slow if each in self._scripts}
+        # Filter the whole sets: a script that was still running when it was dropped may have been
+        # added to them afterwards.
+        self.roaming = {script_hash for script_hash in self.roaming if script_hash in self._scripts}
+        self.slow = {script_hash for script_hash in self.slow if script_hash in self._scripts}
 
 
 def _flags(text: bytes) -> set[str]:
     """Return the flags that the first line declares, such as `#!lua flags=no-writes`."""
     if not text.startswith(b"#!"):
         return set()
-    line, end, _ = text.partition(b"\n")
-    if not end:
+    line, newline, _ = text.partition(b"\n")
+    if not newline:
         raise CommandError("ERR Invalid script shebang")
     engine, *options = line.decode(errors="replace").split() or [""]
     if engine != "#!lua":

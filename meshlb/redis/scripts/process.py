@@ -1,21 +1,25 @@
-"""The process that runs scripts; a bug in Lua or a script that fills the memory ends only this one.
+"""The child process that runs Lua scripts for a node.
 
-The node sends one script at a time, by its hash, and answers its commands. The module imports
-little, so that the process starts quickly. Both sides send values in MessagePack, over a pair of
-sockets, and never at the same time:
+A bug in Lua, or a script that fills the memory, ends only this process. The node (see `runner`)
+sends one script at a time, by its hash, and executes the script's Redis commands. This module
+imports little, so that the process starts quickly.
 
-    node → process    [hash, keys, arguments, seed] begins a script; an empty list only compiles it
-    process → node    None asks for the text of the script, and bytes follow
-                      [command, …] is followed by [the last one's answer], or None to end the script
-                      (the last one is None if all are posted)
-                      {"reply": answer} or {"error": text} is the end, with "posted": [command, …]
+The two sides take turns to send MessagePack values over a socket pair. A command is a list of its
+name and arguments:
 
-A command is a list of words. Commands whose answers the script does not use are *posted*: they wait
-for the next message, which saves two switches between the processes. If one of them fails, that is
-the script's error.
+    node → process    [hash, keys, arguments, seed] runs a script; [hash] only compiles it.
+    process → node    None asks for the text of the script, which the node then sends as bytes.
+                      [command, …] has the node execute commands. It answers with [the reply to
+                      the last command], or with None to abort the script.
+                      {"reply": reply} or {"error": text} is the script's last message.
 
-A None also reaches a process that runs no script, if both sides have ended the script at the same
-time.
+A command whose reply the script does not use is deferred: it is sent along with the next message,
+which saves two context switches. In a list of commands, all but the last one are deferred; the list
+ends with None if the script needs no reply at all. The script's last message has its deferred
+commands under the key "posted". If a deferred command fails, that is the script's error.
+
+A None may also reach a process that runs no script, if the node has aborted a script just as that
+ended.
 """
 
 import gc
@@ -31,41 +35,42 @@ from meshlb.redis.scripts.errors import ScriptAbortedError, ScriptError
 from meshlb.redis.scripts.interpreter import Answer, Interpreter
 
 LUA_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Memory that Lua may keep after a script.
+"""The memory that Lua may keep after a script.
 
-Beyond it, the next script gets a new Lua state, in which no script is compiled. The scripts of a
-job queue take a tenth of it.
+Beyond it, the next script gets a new Lua state, in which no script is compiled yet. The scripts of
+a job queue take a tenth of this limit.
 """
 
 PROCESS_BYTES_MAX: Final = 1024 * 1024 * 1024
-"""Address space of the process.
+"""The limit for the address space of the process; beyond it, Python gets a `MemoryError`.
 
-Python needs several times as much as Lua for the same values, and gets an error beyond it.
+Python needs several times as much memory as Lua for the same values.
 """
 
 CPU_S_MAX: Final = 2.0
-"""Processor time of one script.
+"""The CPU time that one script may take; after that, the kernel ends the process.
 
-Lua does not count instructions within a pattern search, which can take years; the kernel ends the
-process then.
+The limit on instructions is not enough: Lua counts none within a pattern search, which can take
+years.
 """
 
 SCRIPT_S_MAX: Final = 300.0
-"""Wall-clock time of one script, with everything that it waits for.
+"""The wall-clock time that one script may take, including everything that it waits for.
 
 Beyond it the kernel ends the process, so that a bug which makes it wait forever is noticed.
 """
 
 POSTED_BYTES_MAX: Final = 16 * 1024
-"""Size of the posted commands that wait for a message; beyond it they are sent."""
+"""The size that deferred commands may reach; beyond it, they are sent without further delay."""
 
 WORD_EXTRA_BYTES: Final = 16
+"""The size that is counted for each argument of a deferred command, in addition to its bytes."""
 
 CHUNK_BYTES: Final = 64 * 1024
 
 
 class _GoneError(Exception):
-    """The node has ended."""
+    """The node has closed the connection."""
 
 
 class _Channel:
@@ -82,7 +87,7 @@ class _Channel:
     def receive(self) -> Any:
         """Return the next message from the node."""
         while True:
-            for message in self._unpacker:
+            for message in self._unpacker:  # This yields nothing until a message is complete.
                 return message
             chunk = self._sock.recv(CHUNK_BYTES)
             if not chunk:
@@ -97,14 +102,17 @@ class _Runner:
         self._channel = channel
         self._lua = Interpreter()
         self._posted: list[list[bytes]] = []
+        """The deferred commands that have not been sent to the node yet."""
         self._posted_bytes = 0
 
     def serve(self) -> None:
         """Run the scripts that the node sends, until the node ends."""
         while True:
             job = self._channel.receive()
-            if job is None:
+            if job is None:  # The node has aborted a script that had already ended.
                 continue
+
+            # The signals of both timers have no handler, so they kill the process.
             signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
             signal.setitimer(signal.ITIMER_REAL, SCRIPT_S_MAX)
             try:
@@ -112,6 +120,7 @@ class _Runner:
             except ScriptError as error:
                 message = {"error": str(error)}
             signal.setitimer(signal.ITIMER_REAL, 0)
+
             if self._posted:
                 message["posted"] = self._take_posted()
             self._channel.send(message)
@@ -120,11 +129,11 @@ class _Runner:
                 gc.collect()
 
     def _run(self, name: bytes, *job: Any) -> Answer:
-        """Run a script, or only compile it if `job` is empty."""
+        """Run the script with the hash `name`, or only compile it if `job` is empty."""
         if not self._lua.knows(name):
-            self._channel.send(None)
+            self._channel.send(None)  # Ask for the script's text.
             text = self._channel.receive()
-            if text is None:
+            if text is None:  # The node has aborted the script.
                 raise ScriptAbortedError
             self._lua.load(name, text)
         if not job:
@@ -133,29 +142,35 @@ class _Runner:
         return self._lua.run(name, keys, arguments, seed, self._call, self._post)
 
     def _post(self, request: list[bytes]) -> None:
+        """Queue a command whose reply the script does not need."""
         self._posted.append(request)
         self._posted_bytes += sum(map(len, request)) + WORD_EXTRA_BYTES * len(request)
         if self._posted_bytes > POSTED_BYTES_MAX:
             self._call(None)
 
     def _take_posted(self) -> list[list[bytes]]:
-        posted = self._posted
+        deferred = self._posted
         self._posted = []
         self._posted_bytes = 0
-        return posted
+        return deferred
 
     def _call(self, request: list[bytes] | None) -> Answer:
+        """Send the deferred commands and `request` to the node, and return the reply to `request`.
+
+        If `request` is None, only the deferred commands are sent.
+        """
         self._channel.send([*self._take_posted(), request])
         answer = self._channel.receive()
-        if answer is None:
+        if answer is None:  # The node has aborted the script.
             raise ScriptAbortedError
         return answer[0]
 
 
 def main() -> None:
-    """Serve the node at the other end of standard input."""
+    """Run scripts for the node; standard input is the socket to it."""
     resource.setrlimit(resource.RLIMIT_AS, (PROCESS_BYTES_MAX, PROCESS_BYTES_MAX))
-    # Unlike 0, a limit of 1 also keeps the kernel from piping a core to a handler.
+    # Prevent core dumps. Unlike 0, a limit of 1 also keeps the kernel from piping a core to a
+    # handler.
     with suppress(ValueError):  # A hard limit of 0 cannot be raised.
         resource.setrlimit(resource.RLIMIT_CORE, (1, 1))
     with socket.socket(fileno=0) as sock, suppress(_GoneError, OSError):

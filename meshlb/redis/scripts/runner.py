@@ -1,12 +1,14 @@
-"""Runs scripts in separate processes, and executes the commands that they call.
+"""Runs Lua scripts in child processes, and executes the Redis commands that they call.
 
-The node first blocks for up to `TURN_S`, as most scripts finish sooner; then it lets other tasks
-run while it waits. `BUSY_S_MAX` limits all scripts together. `process` describes the protocol.
+This is the node's side; `process` is the child's side, and describes the protocol. While it waits
+for a script, the node first blocks its event loop for up to `TURN_S`, because most scripts finish
+sooner. Then it lets other tasks run. `BUSY_S_MAX` limits the blocking by all scripts together.
 
 `run` takes a process from the pool `_Processes`, and a `_Conversation` answers the script's
-commands until it ends. These are generators (`Steps`), because consensus runs scripts too, and
-cannot await. They yield None to let other tasks run, or a `Pending`, on which the caller either
-awaits `wait` or calls `block`. Closing a generator abandons the script.
+commands until it ends. These are generators (`Steps`) instead of coroutines, because scripts also
+run inside a consensus callback, which cannot await. They yield None where other tasks may run, or a
+`Pending`, on which the caller either awaits `wait` or calls `block`. Closing a generator abandons
+the script.
 """
 
 import atexit
@@ -38,51 +40,55 @@ from meshlb.redis.scripts.library import Script
 from meshlb.redis.turns import Pending
 
 PROCESSES_MAX: Final = 4
-"""Scripts that run at the same time; others wait. A process takes some 15 MB."""
+"""The most scripts that run at the same time; others wait. A process takes some 15 MB."""
 
 TURN_S: Final = 0.005
-"""How long the node waits for a script, or executes its commands, before others get their turn.
+"""How long the node waits for one script, or executes its commands, before other tasks run.
 
 Most scripts have ended by then.
 """
 
 BUSY_S_MAX: Final = 0.02
-"""How long all scripts together may occupy the node before its other tasks have had their turn.
+"""How long all scripts together may occupy the event loop before other tasks have to run.
 
-Further scripts wait until then.
+Further scripts wait until those tasks have run.
 """
 
 SETTLE_S_MAX: Final = 0.25
 """How long to wait for the end of an abandoned script, before its process is replaced.
 
-To start a process costs as much as hundreds of scripts.
+Waiting is worthwhile, because starting a process costs as much as running hundreds of scripts.
 """
 
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Maximum size of a message from a process.
+"""The maximum size of a message from a script process.
 
-The limits of scripts are lower, so more means a bug.
+The limits on scripts are lower, so a larger message means a bug.
 """
 
 SEND_S_MAX: Final = 5.0
-"""How long a process may take to read a message. It does nothing else at that time."""
+"""How long a send to a script process may block. The process is only waiting for that message."""
 
 LOSS_LOG_EVERY_S: Final = 10.0
-"""How often the log repeats that a script has ended its process."""
+"""The interval at which the log may repeat that a script has ended its process."""
 
 CHUNK_BYTES: Final = 64 * 1024
 
 RedisCall: TypeAlias = Callable[[list[bytes]], Reply]
-"""Executes a command; raises `CommandError`."""
+"""A function that executes a Redis command, given its words; it may raise `CommandError`."""
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Pending | None, None, T]
+"""A generator that works like a coroutine with the result `T`; see the module's docstring."""
 
 log = structlog.get_logger("meshlb.redis")
 
 
 class UncaughtError(CommandError):
-    """An error that ends the script: it has asked for something unsupported, or for too much."""
+    """An error that ends the script, which cannot catch it with `pcall`.
+
+    For example, the script has called an unsupported command, or has exceeded a limit.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"ERR {reason}")
@@ -91,12 +97,14 @@ class UncaughtError(CommandError):
 def run(
     script: Script, keys: Sequence[bytes], arguments: Sequence[bytes], seed: int, call: RedisCall
 ) -> Steps[Reply]:
-    """Run a script in steps, and return its reply.
+    """Run `script` in a child process, and return its reply; this is a generator (`Steps`).
 
     Args:
+        keys: the script's KEYS.
+        arguments: the script's ARGV.
         seed: the seed of its random numbers.
-        call: implements `redis.call`. A `CommandError` from it is passed to the script; any other
-            exception ends the script, and is raised here.
+        call: implements `redis.call`. A `CommandError` from it is passed to the script. An
+            `UncaughtError` or any other exception ends the script, and is raised here.
 
     Raises:
         CommandError: the script fails, or one of its commands does.
@@ -105,18 +113,18 @@ def run(
 
 
 def until_turn() -> Steps[None]:
-    """Wait while scripts have kept the node from its other tasks for too long."""
+    """Wait for other tasks to run if scripts have occupied the event loop for too long."""
     if _BUDGET.is_spent:
         yield _BUDGET
 
 
 def check(script: Script) -> Steps[None]:
-    """Raise a `CommandError` if `script` is not valid Lua."""
+    """Compile `script` without running it; raise a `CommandError` if it is not valid Lua."""
     _reply(*(yield from _PROCESSES.run(script, [], lambda words: None)))
 
 
 _NOTHING: Final = object()
-"""Stands for a message that has not arrived yet."""
+"""The result of `_Process.receive` if no message has arrived yet; None is a valid message."""
 
 
 class _EndedError(Exception):
@@ -124,44 +132,51 @@ class _EndedError(Exception):
 
 
 def _timeval(duration_s: float) -> bytes:
+    """Return a duration as the C `struct timeval` that socket time-outs take."""
     return struct.pack("@ll", int(duration_s), int(duration_s % 1 * 1_000_000))
 
 
 class _Budget(Pending):
-    """The time that scripts have taken since the node's other tasks last had their turn.
+    """The time for which scripts have occupied the event loop since other tasks last ran.
 
-    It is measured by the wall clock: the node also serves nobody while it waits for a process.
+    It is measured by the wall clock, because the node also serves nobody while it blocks on a
+    script process.
     """
 
     def __init__(self) -> None:
         self._spent_s = 0.0
         self._renewed: trio.Event | None = None
+        """The event that is set when the budget is reset; None while no reset is scheduled."""
 
     @property
     def is_spent(self) -> bool:
         return self._spent_s > BUSY_S_MAX
 
     def spend(self, duration_s: float) -> None:
+        """Count `duration_s` against the budget, and schedule a reset once some of it is used."""
         self._spent_s += duration_s
-        # To find out when the turn ends costs as much as a short script, so most do without.
+        # A task finds out when other tasks have run. Starting it costs as much as a short script,
+        # so wait until an eighth of the budget is spent.
         if self._renewed is None and self._spent_s > BUSY_S_MAX / 8:
             self._renewed = trio.Event()
             trio.lowlevel.spawn_system_task(
                 keep_running, "Redis server", self._renew, self._renewed
             )
 
-    async def _renew(self, renewed: trio.Event) -> None:
-        await trio.lowlevel.cancel_shielded_checkpoint()  # The budget outlives a run of trio.
+    async def _renew(self, reset_done: trio.Event) -> None:
+        """Reset the budget once other tasks have run."""
+        # The budget is global and outlives `trio.run`, so a cancellation must not skip the reset.
+        await trio.lowlevel.cancel_shielded_checkpoint()
         self._spent_s = 0.0
         self._renewed = None
-        renewed.set()
+        reset_done.set()
 
     async def wait(self) -> None:
         while self.is_spent and self._renewed is not None:
             await self._renewed.wait()
 
     def block(self) -> None:
-        pass
+        pass  # The caller cannot let other tasks run, so waiting would not help.
 
 
 _BUDGET: Final = _Budget()
@@ -188,45 +203,53 @@ class _Process:
     """One script process, as the node sees it.
 
     Attributes:
-        has_ended: the process was killed and reaped.
-        is_left: its script was abandoned, and has not been seen to end yet.
+        has_ended: whether the process was killed and reaped.
+        is_left: whether its script was abandoned, and has not been seen to end yet.
         readable: waits for its next message.
     """
 
     def __init__(self) -> None:
-        """Start the process. It imports from the same files as this one, and inherits nothing else.
+        """Start the process. It imports from the same files as the node, and inherits nothing else.
 
         Raises:
             OSError: the machine cannot start a process at present.
         """
         self.has_ended = self.is_left = self._has_started = False
-        self._sock, theirs = socket.socketpair()
+        self._sock, child_sock = socket.socketpair()
         paths = [str(Path(meshlb.__file__).parents[1]), *filter(None, sys.path)]
-        python, kept = child_python("-P", "-S", "-B")
-        null = os.open(os.devnull, os.O_RDWR)
+        # The options: keep the working directory off the path, skip `site`, write no bytecode.
+        python, inherited_fds = child_python("-P", "-S", "-B")
+        devnull_fd = os.open(os.devnull, os.O_RDWR)
         try:
             self._pid = os.posix_spawn(
                 python[0],
                 [*python, "-m", "meshlb.redis.scripts.process"],
                 {"PYTHONPATH": os.pathsep.join(paths)},
                 file_actions=[
-                    (os.POSIX_SPAWN_DUP2, theirs.fileno(), 0),
-                    # Before glibc 2.29, a descriptor that is copied to itself is not inherited.
-                    *((os.POSIX_SPAWN_DUP2, *way) for fd in kept for way in ((fd, 1), (1, fd))),
-                    (os.POSIX_SPAWN_DUP2, null, 1),
-                    (os.POSIX_SPAWN_DUP2, null, 2),
+                    (os.POSIX_SPAWN_DUP2, child_sock.fileno(), 0),
+                    # Make each descriptor inheritable by copying it to 1 and back. Before glibc
+                    # 2.29, a descriptor that is copied to itself is not inherited.
+                    *(
+                        (os.POSIX_SPAWN_DUP2, *fd_pair)
+                        for fd in inherited_fds
+                        for fd_pair in ((fd, 1), (1, fd))
+                    ),
+                    (os.POSIX_SPAWN_DUP2, devnull_fd, 1),
+                    (os.POSIX_SPAWN_DUP2, devnull_fd, 2),
                 ],
                 setsid=True,  # Ctrl-C in a terminal is for the node alone.
                 setsigmask=[],
+                # The child's time limits rely on these signals killing it.
                 setsigdef=[signal.SIGALRM, signal.SIGPROF],
             )
         except BaseException:
             self._sock.close()
             raise
         finally:
-            theirs.close()
-            os.close(null)
-        # The kernel keeps the time limits: a poll before each read would double its cost.
+            child_sock.close()
+            os.close(devnull_fd)
+
+        # The kernel enforces the time-outs, because a poll before each read would double its cost.
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(TURN_S))
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(SEND_S_MAX))
         self.readable = _Readable(self._sock)
@@ -236,14 +259,18 @@ class _Process:
         )
 
     def send(self, message: Any) -> None:
-        """Send a message; raises `_EndedError`, as `receive` does."""
+        """Send a message; raise `_EndedError` if the process does not accept it."""
         try:
             self._sock.sendall(self._pack(message))
         except OSError as error:
             raise _EndedError from error
 
     def receive(self) -> Any:
-        """Return the next message, or `_NOTHING` if it does not arrive within `TURN_S`."""
+        """Return the next message, or `_NOTHING` if it does not arrive within `TURN_S`.
+
+        Raises:
+            _EndedError: the process has ended, or has sent a malformed message.
+        """
         try:
             while True:
                 for message in self._unpacker:
@@ -253,33 +280,38 @@ class _Process:
                 if not chunk:
                     raise _EndedError
                 self._unpacker.feed(chunk)
-        except BlockingIOError:
+        except BlockingIOError:  # SO_RCVTIMEO has expired.
             return _NOTHING
         except (OSError, ValueError, msgpack.BufferFull) as error:
             raise _EndedError from error
 
     def leave(self) -> None:
-        """Abandon the present script, which ends with its next command."""
+        """Abandon the current script, which ends when it next waits for the node."""
         if self.has_ended:
             return
         self.is_left = True
-        with suppress(_EndedError):  # `settle` notices it.
+        with suppress(_EndedError):  # `settle` notices that before the process is used again.
             self.send(None)
 
     def settle(self) -> Steps[None]:
-        """Wait for the end of the abandoned script; raise `_EndedError` if that takes too long."""
-        until = time.perf_counter() + SETTLE_S_MAX
+        """Wait for the end of the abandoned script, if there is one, and discard its messages.
+
+        Raises:
+            _EndedError: that takes too long, or the process has ended.
+        """
+        deadline = time.perf_counter() + SETTLE_S_MAX
         while self.is_left:
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             message = self.receive()
-            _BUDGET.spend(time.perf_counter() - began)
+            _BUDGET.spend(time.perf_counter() - started_at)
             if message is not _NOTHING:
-                self.is_left = not isinstance(message, dict)
+                self.is_left = not isinstance(message, dict)  # A dict is a script's last message.
             elif not self._has_started:
+                # The process is still starting up, which does not count against the time limit.
                 yield self.readable
-                until = time.perf_counter() + SETTLE_S_MAX
-            elif (left_s := until - time.perf_counter()) > 0:
-                yield _Readable(self._sock, left_s)
+                deadline = time.perf_counter() + SETTLE_S_MAX
+            elif (remaining_s := deadline - time.perf_counter()) > 0:
+                yield _Readable(self._sock, remaining_s)
             else:
                 raise _EndedError
 
@@ -288,7 +320,10 @@ class _Process:
         self._sock.close()
 
     def end(self) -> int:
-        """Kill the process if it still runs; return its exit code (negative for a signal)."""
+        """Kill the process if it still runs, and return its exit code.
+
+        The code is negative for a signal, and 0 if this method was called before.
+        """
         if self.has_ended:
             return 0
         self.has_ended = True
@@ -298,10 +333,10 @@ class _Process:
 
 
 class _Conversation:
-    """The messages of one run of a script.
+    """The exchange of messages with a process during one run of a script.
 
     Attributes:
-        has_ended: the process has sent its last one.
+        has_ended: whether the process has sent the script's last message.
     """
 
     def __init__(self, process: _Process, script: Script, call: RedisCall) -> None:
@@ -310,41 +345,45 @@ class _Conversation:
         self._call = call
         self.has_ended = False
         self._turn_began = time.perf_counter()
+        """The time since which this script has occupied the event loop without a pause."""
 
     def run(self) -> Steps[dict[str, Any]]:
-        """Execute the script's commands, and return the last message."""
+        """Execute the script's commands, and return its last message, with its reply or error."""
         process = self._process
         try:
             while not isinstance(message := process.receive(), dict):
                 if message is _NOTHING:
                     yield from self._pause(process.readable)
                     continue
-                # None asks for the script's text. A list has the *posted* commands, which need no
-                # answer, and last the command whose answer the script waits for, or None.
-                if message is None:
+                if message is None:  # The process asks for the script's text.
                     process.send(self._script.text)
                     continue
-                asked = message.pop()
+
+                # The message is a list of commands. The script waits for the reply to the last
+                # one, unless that is None. It has deferred the others, and needs no reply to them.
+                request = message.pop()
                 if message:
                     yield from self._execute(message)
-                process.send([None if asked is None else _answer(self._call, asked)])
+                process.send([None if request is None else _answer(self._call, request)])
                 if time.perf_counter() > self._turn_began + TURN_S:
                     yield from self._pause(None)
+
             self.has_ended = True
-            yield from self._execute(message.get("posted", ()))
+            yield from self._execute(message.get("posted", ()))  # The last deferred commands.
         finally:
             _BUDGET.spend(time.perf_counter() - self._turn_began)
         return message
 
-    def _execute(self, posted: Sequence[list[bytes]]) -> Steps[None]:
-        """Execute commands whose answers are not needed; raise the first error."""
-        for words in posted:
+    def _execute(self, commands: Sequence[list[bytes]]) -> Steps[None]:
+        """Execute commands whose replies the script does not need; raise the first error."""
+        for words in commands:
             if isinstance(reply := self._call(words), ErrorReply):
                 raise CommandError(reply)
             if time.perf_counter() > self._turn_began + TURN_S:
                 yield from self._pause(None)
 
     def _pause(self, pending: Pending | None) -> Steps[None]:
+        """Charge the time used to the budget, and let other tasks run; wait for `pending` too."""
         _BUDGET.spend(time.perf_counter() - self._turn_began)
         try:
             yield pending
@@ -369,11 +408,12 @@ class _Turn(Pending):
 
 
 class _Processes:
-    """All script processes of this node.
+    """The pool of this node's script processes.
 
     Attributes:
-        freed: set as soon as a process is free.
-        more: processes beyond `PROCESSES_MAX`, for callers that must not let other tasks run.
+        freed: an event that is set, and replaced, whenever a process returns to the pool.
+        more: the number of processes that are allowed beyond `PROCESSES_MAX`, for callers that
+            cannot let other tasks run.
     """
 
     def __init__(self) -> None:
@@ -383,17 +423,20 @@ class _Processes:
         self.freed = trio.Event()
 
     def run(self, script: Script, job: Sequence[Any], call: RedisCall) -> Steps[tuple[Any, Any]]:
-        """Run `job` in a process; return the reply, and the error if there is one."""
+        """Run `script` in a process, and return (its reply, its error message or None).
+
+        `job` is `[keys, arguments, seed]`, or empty to only compile the script.
+        """
         yield from until_turn()
         process = yield from self._take([script.name, *job])
         conversation = _Conversation(process, script, call)
         try:
-            end = yield from conversation.run()
+            last_message = yield from conversation.run()
         except _EndedError:
             raise self._loss_of(process, script) from None
         finally:
             self._give_back(process, is_done=conversation.has_ended)
-        return end.get("reply"), end.get("error")
+        return last_message.get("reply"), last_message.get("error")
 
     def disconnect(self) -> None:
         """Close the sockets to the idle processes, as the node exits."""
@@ -402,7 +445,7 @@ class _Processes:
             self._count -= 1
 
     def _take(self, job: Sequence[Any]) -> Steps[_Process]:
-        """Return a process that has been sent `job`, once one is free."""
+        """Send `job` to an idle or a new process, once one is available; return the process."""
         while True:
             while not self._idle and self._count >= PROCESSES_MAX + self.more:
                 yield _Turn(self)
@@ -415,6 +458,8 @@ class _Processes:
             except _EndedError:
                 process.end()
                 self._give_back(process, is_done=True)
+                # If an idle process has died, try another. If a new one has, a retry could loop
+                # forever.
                 if is_new:
                     raise UncaughtError("the process for the script ended as it started") from None
             except BaseException:
@@ -432,10 +477,10 @@ class _Processes:
         return process
 
     def _loss_of(self, process: _Process, script: Script) -> CommandError:
-        """Return the error for the client of a script whose process has ended."""
-        ended_by = process.end()
-        is_late = ended_by in (-signal.SIGPROF, -signal.SIGALRM)
-        reason = "takes too long" if is_late else "needs too much memory, or crashed Lua"
+        """Reap and log a process that has died in `script`, and return the client's error."""
+        exit_code = process.end()
+        timed_out = exit_code in (-signal.SIGPROF, -signal.SIGALRM)
+        reason = "takes too long" if timed_out else "needs too much memory, or crashed Lua"
         if times := self._losses.due(time.monotonic(), (script.name, reason)):
             log.warning(
                 "the process of a Redis client's Lua script died; the client gets an error",
@@ -446,6 +491,10 @@ class _Processes:
         return UncaughtError(f"the script {reason}")
 
     def _give_back(self, process: _Process, *, is_done: bool) -> None:
+        """Return `process` to the pool, or drop it if it has ended or is surplus.
+
+        Unless `is_done`, its script is still running, and is abandoned.
+        """
         if not is_done:
             process.leave()
         if process.has_ended or self._count > PROCESSES_MAX:
@@ -453,7 +502,7 @@ class _Processes:
             self._count -= 1
             self.more = 0
         elif process.is_left:
-            self._idle.insert(0, process)  # Others are taken first.
+            self._idle.insert(0, process)  # It is used last, so that its script has time to end.
         else:
             self._idle.append(process)
         self.freed.set()
@@ -465,7 +514,7 @@ atexit.register(_PROCESSES.disconnect)
 
 
 def _answer(call: RedisCall, words: list[bytes]) -> Any:
-    """Return the answer to a command, in the form in which it is sent to the process."""
+    """Execute the command `words`, and return its reply or error in the form for the process."""
     try:
         reply = call(words)
         return reply if type(reply) in (bytes, int) else _crossing(reply)
@@ -486,17 +535,17 @@ def _crossing(reply: Reply) -> Any:
             return reply
         case float():
             return number_text(reply)
-        case Mapping():
-            return [_crossing(each) for pair in reply.items() for each in pair]
+        case Mapping():  # A script gets a map as a flat list of keys and values, as in RESP2.
+            return [_crossing(item) for pair in reply.items() for item in pair]
         case MapReply():
-            return [_crossing(each) for pair in reply for each in pair]
+            return [_crossing(item) for pair in reply for item in pair]
         case Sequence() if not isinstance(reply, str):
-            return [_crossing(each) for each in reply]
+            return [_crossing(item) for item in reply]
     return None
 
 
 def _reply(answer: Any, error: str | None) -> Reply:
-    """Return the client's reply to a script."""
+    """Convert a script's result into the client's reply, or raise `error` if there is one."""
     if error is not None:
         raise CommandError(error)
     match answer:
@@ -505,6 +554,6 @@ def _reply(answer: Any, error: str | None) -> Reply:
         case dict():
             return ErrorReply(answer["err"])
         case list():
-            return [_reply(each, None) for each in answer]
+            return [_reply(item, None) for item in answer]
     reply: Reply = answer
     return reply

@@ -1,115 +1,133 @@
--- What a script of a client may use, and how long it may run.
+-- The sandbox for the scripts of Redis clients: what a script may use, and how long it may run.
 --
--- Gets the null of JSON, two functions that switch the limit of memory on and off, and functions of
--- Python; returns one that compiles a script, and one that runs it. The functions of Python answer
--- `{err = ...}` where they fail, and never raise: an exception of Python in the hands of a script would
--- lead it out of here. Where `ends` is set too, the script is over, whatever it does with the answer.
+-- `interpreter.py` runs this file once for each Lua state. It passes in the value for JSON's null,
+-- two functions that switch the memory limit on and off, and the Python functions behind the
+-- libraries. The file returns two functions: `compile` compiles a script, and `start` runs one.
+--
+-- The Python functions never raise, because a script could use a Python exception to escape from
+-- the sandbox. They return `{err = ...}` instead. If that table also has `ends`, the script is
+-- aborted, whatever it does with the error.
 
-local null, limit, unlimit, call, call_list, post, encode, decode, pack, unpacked, sha1, compute = ...
+local null, limit_memory, lift_memory_limit, call, call_list, defer,
+  json_encode, json_decode, msgpack_pack, msgpack_unpack, sha1, bit_operation = ...
 local create, resume, hook = coroutine.create, coroutine.resume, debug.sethook
 local loadstring, setfenv, setmetatable, rawset = loadstring, setfenv, setmetatable, rawset
 local error, type, tostring, tonumber, seed, unpack = error, type, tostring, tonumber, math.randomseed, unpack
 
-local UNPACKED_MAX = 8000 -- As Lua has it. Its own check fails for numbers near 2^31, and the process with it.
+-- Lua's own limit on the results of `unpack`. Its check fails for numbers near 2^31, which crashes
+-- the process, so `safe_unpack` checks first.
+local UNPACKED_MAX = 8000
 
-local ARGUMENTS_MAX = 1000 -- Beyond it they go to Python as a table.
+local ARGUMENTS_MAX = 1000 -- From this number on, a command's arguments go to Python in a table.
 
-local thread -- That of the script which runs now.
+local thread -- The coroutine of the script that is running.
 
-local catching = 0 -- How many calls of `pcall` and `xpcall` are under way.
+local protected_depth = 0 -- How many calls of `pcall` and `xpcall` are in progress.
 
-local function stop_with(reason)
-  -- A script that catches the error is stopped at its next step.
+-- Ends the running script with the error `reason`.
+local function abort_script(reason)
+  -- If the script catches the error, this hook raises it again at each further instruction.
   hook(thread, function() error(reason, 0) end, "", 1)
   error(reason, 0)
 end
 
--- Python puts its values into Lua's memory where nothing would catch that it is full.
-local function unlimited(answer)
+-- Wraps a Python function so that it runs without the memory limit. Python allocates its results in
+-- Lua's memory, at a point where nothing would catch an out-of-memory error.
+local function unlimited(python_function)
   return function(...)
-    unlimit()
-    local found = answer(...)
-    limit()
-    if type(found) == "table" and found.ends then stop_with(found.err) end
-    return found
+    lift_memory_limit()
+    local result = python_function(...)
+    limit_memory()
+    if type(result) == "table" and result.ends then abort_script(result.err) end
+    return result
   end
 end
 
-encode, decode, compute = unlimited(encode), unlimited(decode), unlimited(compute)
-call, call_list, post = unlimited(call), unlimited(call_list), unlimited(post)
-pack, unpacked, sha1 = unlimited(pack), unlimited(unpacked), unlimited(sha1)
+json_encode, json_decode, bit_operation = unlimited(json_encode), unlimited(json_decode), unlimited(bit_operation)
+call, call_list, defer = unlimited(call), unlimited(call_list), unlimited(defer)
+msgpack_pack, msgpack_unpack, sha1 = unlimited(msgpack_pack), unlimited(msgpack_unpack), unlimited(sha1)
 
--- A function of Python gets nearly as many arguments as `unpack` gives, but not all of them.
-local function call_any(...)
+-- Executes a Redis command, and returns its reply or an error table. A Python function accepts
+-- slightly fewer arguments than `unpack` can produce, so many arguments are passed in a table.
+local function call_command(...)
   local count = select("#", ...)
   if count < ARGUMENTS_MAX then return call(...) end
   return call_list({...}, count)
 end
 
-local function checked(found)
-  if type(found) == "table" and found.err then error(found, 0) end
-  return found
+-- Raises `result` if it is an error table, and returns it otherwise.
+local function raise_if_error(result)
+  if type(result) == "table" and result.err then error(result, 0) end
+  return result
 end
 
-local function raising(answer)
-  return function(...) return checked(answer(...)) end
+-- Wraps a function that returns error tables so that it raises them.
+local function raising(wrapped)
+  return function(...) return raise_if_error(wrapped(...)) end
 end
 
-local function refuse() error("Attempt to modify a readonly table", 2) end
+local function refuse_write() error("Attempt to modify a readonly table", 2) end
 
--- What `getmetatable` returns of whatever a script may not change.
-local closed = setmetatable({}, {__newindex = refuse, __metatable = false})
+-- What `getmetatable` returns for a table that a script may not change.
+local read_only_marker = setmetatable({}, {__newindex = refuse_write, __metatable = false})
 
-local function locked(library)
-  return setmetatable({}, {__index = library, __newindex = refuse, __metatable = closed})
+-- Returns a read-only proxy for the table `library`.
+local function read_only(library)
+  return setmetatable({}, {__index = library, __newindex = refuse_write, __metatable = read_only_marker})
 end
 
-local function setmetatable_of(table, metatable)
-  if type(table) == "table" and getmetatable(table) == closed then
+local function safe_setmetatable(table, metatable)
+  if type(table) == "table" and getmetatable(table) == read_only_marker then
     error("Attempt to modify a readonly table", 2)
   end
   return setmetatable(table, metatable)
 end
 
-local function after_catching(...)
-  catching = catching - 1
+local function leave_protected_call(...)
+  protected_depth = protected_depth - 1
   return ...
 end
 
-local function catcher(protected)
+-- Wraps Lua's `pcall` or `xpcall` so that it maintains `protected_depth`.
+local function with_depth_count(protected)
   return function(...)
-    if select("#", ...) < (protected == pcall and 1 or 2) then return protected(...) end -- It raises.
-    catching = catching + 1
-    return after_catching(protected(...))
+    -- With too few arguments the call itself raises an error, so it must not be counted.
+    if select("#", ...) < (protected == pcall and 1 or 2) then return protected(...) end
+    protected_depth = protected_depth + 1
+    return leave_protected_call(protected(...))
   end
 end
 
-local pcall, xpcall = catcher(pcall), catcher(xpcall)
+local pcall, xpcall = with_depth_count(pcall), with_depth_count(xpcall)
 
--- As with Redis, an error of a command is its text.
-local function caught(is_well, found, ...)
-  if not is_well and type(found) == "table" and type(found.err) == "string" then return false, found.err end
-  return is_well, found, ...
+-- Converts the results of `pcall`. As in Redis, a command's error is its text, not a table.
+local function with_error_text(succeeded, result, ...)
+  if not succeeded and type(result) == "table" and type(result.err) == "string" then return false, result.err end
+  return succeeded, result, ...
 end
 
-local function with_code(text)
+-- Returns the text for `redis.error_reply`. A text of several words is taken to begin with its own
+-- error code; any other gets the code ERR.
+local function with_error_code(text)
   text = tostring(text)
   if text:sub(1, 1) == "-" then text = text:sub(2) end
   if not text:find(" ", 1, true) then return "ERR " .. text end
   return text
 end
 
-local of_null = getmetatable(null)
-of_null.__tostring, of_null.__metatable = function() return "null" end, false
+local null_metatable = getmetatable(null)
+null_metatable.__tostring, null_metatable.__metatable = function() return "null" end, false
 
-local function unary(answer)
+-- Wraps a function like `raising`, and also requires exactly one argument.
+local function unary(wrapped)
   return function(...)
     if select("#", ...) ~= 1 then error("wrong number of arguments", 2) end
-    return checked(answer((...)))
+    return raise_if_error(wrapped((...)))
   end
 end
 
-local function unpack_some(list, first, last)
+-- Lua's `unpack`, with a check against `UNPACKED_MAX`.
+local function safe_unpack(list, first, last)
   if not first and not last and #list < UNPACKED_MAX then return unpack(list) end
   first, last = first or 1, last or #list
   if not ((tonumber(last) or 0) - (tonumber(first) or 0) < UNPACKED_MAX) then
@@ -118,23 +136,25 @@ local function unpack_some(list, first, last)
   return unpack(list, first, last)
 end
 
+-- The next three functions implement `cmsgpack.unpack`, `unpack_limit` and `unpack_one`.
 local function unpack_all(data)
-  local found = checked(unpacked(data, 0, 0))
-  return unpack_some(found, 1, found.n)
+  local values = raise_if_error(msgpack_unpack(data, 0, 0)) -- No limit, and no offset.
+  return safe_unpack(values, 1, values.n)
 end
 
 local function unpack_limit(data, limit, offset)
-  local found = checked(unpacked(data, limit, offset or 0))
-  return found.next, unpack_some(found, 1, found.n)
+  local values = raise_if_error(msgpack_unpack(data, limit, offset or 0))
+  return values.next, safe_unpack(values, 1, values.n)
 end
 
 local function unpack_one(data, offset) return unpack_limit(data, 1, offset) end
 
+-- The `redis` library. Its functions for logging and replication exist, but do nothing.
 local redis = {
-  call = raising(call_any),
-  pcall = call_any,
+  call = raising(call_command),
+  pcall = call_command,
   sha1hex = unary(sha1),
-  error_reply = function(text) return {err = with_code(text)} end,
+  error_reply = function(text) return {err = with_error_code(text)} end,
   status_reply = function(text) return {ok = tostring(text)} end,
   log = function() end,
   replicate_commands = function() return true end,
@@ -143,72 +163,83 @@ local redis = {
   REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
 }
 
-local function post_any(...)
-  checked((select("#", ...) < ARGUMENTS_MAX and post or call_any)(...))
+-- Sends a command without waiting for its reply, unless it has too many arguments for `defer`.
+local function defer_command(...)
+  raise_if_error((select("#", ...) < ARGUMENTS_MAX and defer or call_command)(...))
 end
 
--- See `statements.py`. If nothing can catch the error of a command, it ends the script whenever the
--- node finds it, and all that the script has done is discarded. So the script need not wait.
+-- Returns the function to use for a call whose result the script ignores; see `statements.py`.
+--
+-- Outside `pcall` and `xpcall`, nothing can catch a command's error. That error ends the script
+-- whenever the node finds it, and all effects of the script are discarded. So the script need not
+-- wait for the command.
 local function without_reply(callee)
-  return catching == 0 and callee == redis.call and post_any or callee
+  return protected_depth == 0 and callee == redis.call and defer_command or callee
 end
 
 local bit = {}
 for name in ("tobit tohex bnot band bor bxor lshift rshift arshift rol ror bswap"):gmatch("%a+") do
-  bit[name] = function(...) return checked(compute(name, ...)) end
+  bit[name] = function(...) return raise_if_error(bit_operation(name, ...)) end
 end
 
+-- Hide the metatable of strings, through which a script could change the real `string` library.
 getmetatable("").__metatable = false
+
+-- All global variables that a script can see, except KEYS, ARGV and _G.
 local globals = {
-  redis = locked(redis), server = locked(redis),
-  string = locked(string), table = locked(table), math = locked(math),
-  os = locked({clock = os.clock}), bit = locked(bit),
-  cjson = locked({encode = unary(encode), decode = unary(decode), null = null}),
-  cmsgpack = locked({pack = raising(pack), unpack = unpack_all,
+  redis = read_only(redis), server = read_only(redis),
+  string = read_only(string), table = read_only(table), math = read_only(math),
+  os = read_only({clock = os.clock}), bit = read_only(bit),
+  cjson = read_only({encode = unary(json_encode), decode = unary(json_decode), null = null}),
+  cmsgpack = read_only({pack = raising(msgpack_pack), unpack = unpack_all,
     unpack_one = unpack_one, unpack_limit = unpack_limit}),
-  assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs, pcall = function(...) return caught(pcall(...)) end,
+  assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs,
+  pcall = function(...) return with_error_text(pcall(...)) end,
   rawequal = rawequal, rawget = rawget, rawset = rawset, select = select, tonumber = tonumber,
-  tostring = tostring, type = type, unpack = unpack_some, xpcall = xpcall, _VERSION = _VERSION,
-  setmetatable = setmetatable_of, getmetatable = getmetatable, __without_reply = without_reply,
+  tostring = tostring, type = type, unpack = safe_unpack, xpcall = xpcall, _VERSION = _VERSION,
+  setmetatable = safe_setmetatable, getmetatable = getmetatable, __without_reply = without_reply,
 }
 
-local scope = {
-  __index = function(names, name)
-    if name == "_G" then return names end
-    local found = globals[name]
-    if found == nil then
+-- As in Redis, it is an error to read an unknown global variable, or to create one.
+local environment_metatable = {
+  __index = function(environment, name)
+    if name == "_G" then return environment end
+    local value = globals[name]
+    if value == nil then
       error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
     end
-    return found
+    return value
   end,
   __newindex = function(_, name)
     error("Attempt to modify a readonly table: global variable '" .. tostring(name) .. "'", 2)
   end,
-  __metatable = closed,
+  __metatable = read_only_marker,
 }
 
+-- Returns the script `text` as a function, or nil and an error message.
 local function compile(text)
-  limit()
+  limit_memory()
   local script, reason = loadstring(text, "@user_script")
-  unlimit()
+  lift_memory_limit()
   if script then return script end
   return nil, reason
 end
 
--- Returns whether the script did well, and what it returns.
-local function start(script, keys, arguments, steps_max, number)
-  limit()
-  local names = {}
-  rawset(names, "KEYS", keys)
-  rawset(names, "ARGV", arguments)
-  setfenv(script, setmetatable(names, scope))
-  seed(number)
-  catching = 0
+-- Runs a compiled script in a new environment. Returns whether it has succeeded, and its result or
+-- its error.
+local function start(script, keys, arguments, instructions_max, random_seed)
+  limit_memory()
+  local environment = {}
+  rawset(environment, "KEYS", keys)
+  rawset(environment, "ARGV", arguments)
+  setfenv(script, setmetatable(environment, environment_metatable))
+  seed(random_seed)
+  protected_depth = 0
   thread = create(script)
-  hook(thread, function() stop_with("the script takes too long") end, "", steps_max)
-  local is_well, result = resume(thread)
-  unlimit()
-  return is_well, result
+  hook(thread, function() abort_script("the script takes too long") end, "", instructions_max)
+  local succeeded, result = resume(thread)
+  lift_memory_limit()
+  return succeeded, result
 end
 
 return compile, start

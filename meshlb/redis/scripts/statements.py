@@ -1,14 +1,15 @@
-"""Finds the commands of a script whose replies it does not use, so that it need not wait for them.
+"""Finds the commands whose replies a Lua script ignores, so that it need not wait for them.
 
 A `redis.call(…)` that is a statement of its own discards its result, and is rewritten to
-`__without_reply(redis.call)(…)`. A call that this module misses is merely slower.
+`__without_reply(redis.call)(…)`. The search uses only a tokeniser, not a parser. A call that it
+misses is merely slower.
 """
 
 import re
 from typing import Final
 
 MARK: Final = b"__without_reply"
-"""The function of `sandbox.lua` that is wrapped around the callee of such a statement."""
+"""The name of the function in `sandbox.lua` that is wrapped around the callee of such a call."""
 
 _TOKEN: Final = re.compile(
     rb"""
@@ -32,39 +33,52 @@ _BEFORE_EXPRESSION: Final = frozenset(
 
 
 def marked(text: bytes) -> bytes:
-    """Wrap `MARK` around each `redis.call` with an unused result; line numbers do not change."""
-    matches = [each for each in _TOKEN.finditer(text) if not each[0].startswith(b"--")]
-    words = [b";", *(each[0] for each in matches), b";"]
+    """Return `text` with `MARK` wrapped around each `redis.call` whose result is unused.
+
+    `text` must be valid Lua. Its line numbers do not change.
+    """
+    matches = [match for match in _TOKEN.finditer(text) if not match[0].startswith(b"--")]
+    # The semicolons give every token two neighbours. So `tokens[i]` belongs to `matches[i - 1]`.
+    tokens = [b";", *(match[0] for match in matches), b";"]
+    # Also look for aliases, such as `rcall` after `local rcall = redis.call`. A wrong guess does no
+    # harm, because `MARK` checks the function at run time.
     callees = _CALLS | {
-        words[at - 2] for at, word in enumerate(words) if word in _CALLS and words[at - 1] == b"="
+        tokens[index - 2]
+        for index, token in enumerate(tokens)
+        if token in _CALLS and tokens[index - 1] == b"="
     }
-    opened: list[int] = []
-    blocks: list[bytes] = []  # Directly within a table, a semicolon separates expressions.
-    statements: list[re.Match[bytes]] = []
-    for at, word in enumerate(words):
-        if word in _OPENING:
-            blocks.append(word)
-        elif word in _CLOSING:
-            blocks.pop()
-        elif word == b"(":
-            opened.append(at)
-        elif word == b")":
-            callee = opened.pop() - 1
-            is_alone = _may_precede(words[callee - 1]) and not _continues(words[at + 1])
-            if is_alone and words[callee] in callees and blocks[-1:] != [b"{"]:
-                statements.append(matches[callee - 1])
+
+    open_parentheses: list[int] = []
+    open_blocks: list[bytes] = []
+    callees_to_wrap: list[re.Match[bytes]] = []
+    for index, token in enumerate(tokens):
+        if token in _OPENING:
+            open_blocks.append(token)
+        elif token in _CLOSING:
+            open_blocks.pop()
+        elif token == b"(":
+            open_parentheses.append(index)
+        elif token == b")":
+            callee = open_parentheses.pop() - 1  # The index of the token before the "(".
+            is_statement = _may_precede(tokens[callee - 1]) and not _continues(tokens[index + 1])
+            # Directly within a table constructor, a semicolon separates values, not statements.
+            if is_statement and tokens[callee] in callees and open_blocks[-1:] != [b"{"]:
+                callees_to_wrap.append(matches[callee - 1])
+
     pieces = []
-    done = 0
-    for each in sorted(statements, key=re.Match.start):
-        pieces += [text[done : each.start()], MARK, b"(", each[0], b")"]
-        done = each.end()
-    return b"".join([*pieces, text[done:]])
+    copied_up_to = 0
+    for match in sorted(callees_to_wrap, key=re.Match.start):
+        pieces += [text[copied_up_to : match.start()], MARK, b"(", match[0], b")"]
+        copied_up_to = match.end()
+    return b"".join([*pieces, text[copied_up_to:]])
 
 
 def _may_precede(word: bytes) -> bool:
     """Return whether a name that follows `word` begins a statement."""
-    last = word[-1:]
-    return (last.isalnum() or last in b"_;)]}'\"") and word not in _BEFORE_EXPRESSION
+    last_character = word[-1:]
+    return (
+        last_character.isalnum() or last_character in b"_;)]}'\""
+    ) and word not in _BEFORE_EXPRESSION
 
 
 def _continues(word: bytes) -> bool:
