@@ -1,7 +1,7 @@
 """Converts the file of another proxy into the text of a configuration for meshlb.
 
-It detects the proxy, lets that proxy's reader fill a `Draft`, writes the draft as TOML, and
-validates the result as `meshlb check` would.
+It detects the proxy, and lets that proxy's reader fill a `Draft`, the new configuration under
+construction. It then writes the draft as TOML, and validates the result as `meshlb check` would.
 """
 
 import os
@@ -37,6 +37,7 @@ _PLACE: Final = re.compile(
     r'|pool\."?(?P<pool>[\w.-]+?)"?(?:\.backend\[(?P<backend>\d+)\])?)(?=[.: ])',
     re.ASCII,
 )
+"""Matches the option that a validation error begins with, such as `listener[0].routes[2]`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +47,8 @@ class Conversion:
     Attributes:
         files: the names and texts of other files that it needs in its folder.
         defaults: the advice for each default of the old proxy that meshlb does not share.
-        fronted: the listeners that would take a proxy in front of them for the client.
+        fronted: the names of the HTTP listeners that would mistake a proxy in front
+            of them for the client.
     """
 
     text: str
@@ -77,14 +79,15 @@ def convert(
         more: further files that HAProxy reads after the first one; a `keepalived.conf` may
             accompany any file.
         has_files: whether other files can be written into `directory`.
-        leave_open: whether places stay open although their access rules are lost.
+        leave_open: whether routes and listeners still admit clients if their access rules could
+            not be converted. By default they refuse everybody.
 
     Raises:
         UnreadableError: the file is of no known kind, or meshlb can serve nothing in it; the
             message names the lines that are the reason.
     """
-    files = [file for each in (path, *more) for file in _files_in(each)]
-    (name, text), *others = [
+    files = [file for argument in (path, *more) for file in _files_in(argument)]
+    (name, text), *other_files = [
         ("stdin" if file == STDIN else str(file), read_text(file)) for file in files
     ]
     return convert_text(
@@ -93,20 +96,20 @@ def convert(
         kind,
         directory=directory,
         secrets=secrets,
-        more=[*others],
+        more=[*other_files],
         has_files=has_files,
         leave_open=leave_open,
     )
 
 
 def _files_in(path: Path) -> list[Path]:
-    """Return the files that HAProxy reads for one `-f`."""
+    """Return the files that HAProxy would read for `-f path`: a folder means its `*.cfg`."""
     if path == STDIN or not os.path.isdir(path):
         return [path]
-    found = sorted(path.glob("*.cfg"))
-    if not found:
+    files = sorted(path.glob("*.cfg"))
+    if not files:
         raise UnreadableError(f"{path}: expected files named *.cfg in this folder, and found none")
-    return found
+    return files
 
 
 def convert_text(
@@ -130,28 +133,39 @@ def convert_text(
             f"{name}: expected a haproxy.cfg, an nginx configuration, Ingress objects, a "
             "squid.conf or a keepalived.conf; if it is one of these, name its kind with --from"
         )
-    floating = [each for each in more if kind_of(each[1]) is SourceKind.KEEPALIVED]
-    more = [each for each in more if each not in floating]
+
+    keepalived_files = [
+        (file_name, file_text)
+        for file_name, file_text in more
+        if kind_of(file_text) is SourceKind.KEEPALIVED
+    ]
+    more = [file for file in more if file not in keepalived_files]
     if more and kind is not SourceKind.HAPROXY:
         raise UnreadableError(
             f"{more[0][0]}: several files can be imported together for HAProxy only. nginx's own "
             "includes are followed; put Ingress objects into one file, separated by ---"
         )
+
     draft = Draft(has_files)
     try:
         _read(kind, [(name, text), *more], draft, directory / secrets)
-        for file, each in floating:
-            keepalived.read(each, SourceLine(file, 1), draft)
+        for file_name, file_text in keepalived_files:
+            keepalived.read(file_text, SourceLine(file_name, 1), draft)
     except RecursionError:
         raise UnreadableError(f"{name}: its blocks are nested too deeply") from None
+
     draft.finish(directory)
     share_sessions(draft)
+    # Fail closed: refuse clients wherever an access rule could not be converted.
     close_places(draft, leave_open=leave_open)
     return _checked(draft, text, name, directory)
 
 
 def _checked(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
-    """Write the finished draft of the file `name`, and check it as a node would."""
+    """Write a finished draft as TOML, and validate it as a node would.
+
+    `text` and `name` are those of the old file, and are needed for messages.
+    """
     if not draft.listeners:
         hint = "; it looks like a template: render it first" if "{{" in text else ""
         reasons = "".join(f"\n{line}" for line in draft.notes.lines())
@@ -164,38 +178,42 @@ def _checked(draft: Draft, text: str, name: str, directory: Path) -> Conversion:
     if all(listener.waits_for for listener in draft.listeners):
         reasons = "".join(f"\n{line}" for line in draft.notes.lines())
         raise UnreadableError(f"{name}: no listener can start without its certificates{reasons}")
-    written = toml_text.written(draft, source=name)
-    if len(written.encode()) > FILE_BYTES_MAX:
+
+    new_text = toml_text.written(draft, source=name)
+    if len(new_text.encode()) > FILE_BYTES_MAX:
         raise UnreadableError(
             f"{name}: the new file would be larger than a node accepts; import it in parts"
         )
     try:
-        parse(written, directory=directory)
+        parse(new_text, directory=directory)
     except ConfigError as error:
         if faults := list(_faults(error, draft, name, directory)):
             raise UnreadableError("\n".join(faults)) from None
-    fronted = list(_listeners_without_trusted_proxies(draft))
-    return Conversion(written, draft.notes, draft.files, draft.defaults, fronted)
+    listener_names = list(_listeners_without_trusted_proxies(draft))
+    return Conversion(new_text, draft.notes, draft.files, draft.defaults, listener_names)
 
 
 def _listeners_without_trusted_proxies(draft: Draft) -> Iterator[str]:
     """Yield the HTTP listeners that ignore what a proxy in front says about its clients."""
     for listener in draft.listeners:
-        is_told = listener.options.keys() & {"proxy_protocol", "trusted_proxies"}
-        if listener.is_open and listener.protocol == "http" and not is_told:
+        trusts_proxy = listener.options.keys() & {"proxy_protocol", "trusted_proxies"}
+        if listener.is_open and listener.protocol == "http" and not trusts_proxy:
             yield listener.name
 
 
 def _read(
     kind: SourceKind, files: Sequence[tuple[str, str]], draft: Draft, secrets: PurePath
 ) -> None:
+    """Fill `draft` with the reader for `kind`; `files` are pairs of a name and a text."""
     (name, text), *_ = files
     start = SourceLine(name, 1)
     match kind:
         case SourceKind.INGRESS:
             ingress.read(text, start, draft, secrets=secrets)
         case SourceKind.HAPROXY:
-            haproxy.read([(each, SourceLine(file, 1)) for file, each in files], draft)
+            haproxy.read(
+                [(file_text, SourceLine(file_name, 1)) for file_name, file_text in files], draft
+            )
         case SourceKind.KEEPALIVED:
             keepalived.read(text, start, draft)
         case SourceKind.SQUID:
@@ -205,19 +223,22 @@ def _read(
 
 
 def _faults(error: ConfigError, draft: Draft, name: str, directory: Path) -> Iterator[str]:
-    """Yield each fault in the new file, with the line of the old one that caused it."""
+    """Yield each validation error of the new file, with the old file's line that caused it."""
+    # A listener that lacks something is written as a comment, so it has no index in the new file.
     listeners = [listener for listener in draft.listeners if not listener.waits_for]
     for fault in error.faults:
-        if any(f"_file: {directory / each}" in fault for each in draft.files):
+        if any(f"_file: {directory / file_name}" in fault for file_name in draft.files):
             continue  # This file will be written together with the new configuration.
         match = _PLACE.match(fault)
-        place = SourceLine(name, 1)
+        source_line = SourceLine(name, 1)
         if match and match["listener"]:
             listener = listeners[int(match["listener"])]
-            place = listener.place
+            source_line = listener.place
             if match["route"]:
-                place = listener.routes[int(match["route"])].place
+                source_line = listener.routes[int(match["route"])].place
         elif match and match["pool"] in draft.pools:
             pool = draft.pools[match["pool"]]
-            place = pool.backends[int(match["backend"])].place if match["backend"] else pool.place
-        yield f"{place}: meshlb does not accept what this line became: {fault}"
+            source_line = (
+                pool.backends[int(match["backend"])].place if match["backend"] else pool.place
+            )
+        yield f"{source_line}: meshlb does not accept what this line became: {fault}"

@@ -1,8 +1,9 @@
 """Lets imported pools share their sessions where the old proxy kept a client at one machine.
 
 Suppose HAProxy's backends `web` and `ws` share a stick table, so both send a client to the same
-machine. Pools pin separately, so `ws` gets `sessions_of = "web"` and the same backend names. This
-also applies to pools with the same machines and the same cookie or hash.
+machine. In meshlb each pool has its own sessions by default. So `ws` gets `sessions_of = "web"`,
+which makes `web` the owner of its sessions, and it gets the same backend names. This also applies
+to pools with the same machines and the same cookie or hash.
 """
 
 import math
@@ -24,120 +25,167 @@ _IN_SPLIT: Final = (
 
 def share_sessions(draft: Draft) -> None:
     """Set `sessions_of` in a finished draft's pools, or add a note where they cannot share."""
-    versions = {
+    pools_in_splits = {
         name
-        for each in draft.listeners
-        for options in (each.options, *(route.options for route in each.routes))
+        for listener in draft.listeners
+        for options in (listener.options, *(route.options for route in listener.routes))
         for name in options.get("split", ())
     }
+    # The pools that own their sessions, by each of their clues, and then by name.
     owners: dict[object, dict[str, PoolDraft]] = {}
-    for pool in sorted(draft.pools.values(), key=lambda each: each.name in versions):
-        if not (_machines(pool)[1:] or "discover" in pool.options):
+    # Pools in a split come last, because they cannot share sessions.
+    for pool in sorted(draft.pools.values(), key=lambda pool: pool.name in pools_in_splits):
+        may_have_several_backends = _machines(pool)[1:] or "discover" in pool.options
+        if not may_have_several_backends:
             continue
-        ties = _ties(pool)
-        near = {name: each for tie in ties for name, each in owners.get(tie, {}).items()}
-        if pool.name in versions and near:
-            title = next(iter(near.values())).title
+
+        clues = _ties(pool)
+        candidates = {name: other for clue in clues for name, other in owners.get(clue, {}).items()}
+        if pool.name in pools_in_splits and candidates:
+            title = next(iter(candidates.values())).title
             draft.notes.add(pool.place, pool.title, NOT_STICKY + _IN_SPLIT % title)
             continue
-        owner = next((each for each in near.values() if _join(pool, each)), pool)
-        for other in near.values():
+
+        # Share the sessions of the first candidate that fits; without one, the pool owns its own.
+        owner = next((other for other in candidates.values() if _join(pool, other)), pool)
+        for other in candidates.values():
             if other is not owner and _were_together(pool, other):
                 draft.notes.add(pool.place, pool.title, NOT_STICKY + _APART % other.title)
                 break
         owner.tables |= pool.tables
-        for tie in ties:
-            owners.setdefault(tie, {})[owner.name] = owner
+        for clue in clues:
+            owners.setdefault(clue, {})[owner.name] = owner
 
 
 def _ties(pool: PoolDraft) -> list[object]:
-    """Return a pool's stick tables and (key, host) pairs; pools with one in common may share."""
+    """Return the clues that a pool may have shared sessions with another pool.
+
+    These are its stick tables in the old proxy, and its pairs of a session key and a host. Two
+    pools with a clue in common may be able to share their sessions.
+    """
     # A source IP picks the same machine in two pools only through a hash or a shared table.
     keys = [key for key in _keys(pool) if key[0] != "source-ip" or _is_hashed(pool)]
-    places = [*map(_host, _machines(pool))] or [pool.options["discover"]]
-    return [*sorted(pool.tables), *((key, place) for key in keys for place in places)]
+    hosts = [*map(_host, _machines(pool))] or [pool.options["discover"]]
+    return [*sorted(pool.tables), *((key, host) for key in keys for host in hosts)]
 
 
 def _join(pool: PoolDraft, owner: PoolDraft) -> bool:
-    """Give `pool` the sessions and the backend names of `owner`; False if they differ too much."""
-    own = _machines(pool)
-    theirs = _machines(owner)
-    others = {row.options["name"] for row in pool.backends} - {each["name"] for each in own}
-    keys = {*_keys(pool)} & {*_keys(owner)}
+    """Make `pool` use the sessions and the backend names of `owner`.
+
+    Return False, and change nothing, if the two pools differ too much.
+    """
+    backends = _machines(pool)
+    owner_backends = _machines(owner)
+    non_sticky_names = {row.options["name"] for row in pool.backends} - {
+        backend["name"] for backend in backends
+    }
+    common_keys = {*_keys(pool)} & {*_keys(owner)}
     hashes_key = pool.options.get("old_proxy", {}).get("hash_of") == "key"
-    is_only_hashed = (hashes_key or keys == {("source-ip", "")}) and not pool.tables & owner.tables
+    # Without a common stick table, such pools chose the same machine only if their hashes agreed.
+    relied_on_hash = (
+        hashes_key or common_keys == {("source-ip", "")}
+    ) and not pool.tables & owner.tables
     if (
-        not keys
+        not common_keys
         or _compare_keys_differently(pool, owner)
         or pool.options.get("discover") != owner.options.get("discover")
-        or any(each["name"] in others for each in theirs)
-        or (is_only_hashed and _old_hash(pool) != _old_hash(owner))
+        # After the renaming, two backends would have the same name.
+        or any(backend["name"] in non_sticky_names for backend in owner_backends)
+        or (relied_on_hash and _old_hash(pool) != _old_hash(owner))
     ):
         return False
-    ways: list[Callable[[Options], str]] = [_address, _name_and_host, _host]
-    if pool.tables & owner.tables:  # HAProxy finds a server by its name, or else by its position.
-        ways = [lambda each: str(each["name"]), *ways, lambda each: ""]
-    for way in ways:
-        if sorted(map(way, own)) == sorted(map(way, theirs)):
-            pairs = zip(sorted(own, key=way), sorted(theirs, key=way), strict=True)
-            _rename(pool, {one["name"]: other["name"] for one, other in pairs})
+
+    # Pair the backends of the two pools by the first identity under which they all match.
+    identities: list[Callable[[Options], str]] = [_address, _name_and_host, _host]
+    if pool.tables & owner.tables:
+        # HAProxy finds a server by its name, or else by its position. Sorting by a constant keeps
+        # the positions.
+        identities = [lambda backend: str(backend["name"]), *identities, lambda backend: ""]
+    for identity in identities:
+        if sorted(map(identity, backends)) == sorted(map(identity, owner_backends)):
+            pairs = zip(
+                sorted(backends, key=identity), sorted(owner_backends, key=identity), strict=True
+            )
+            _rename(pool, {ours["name"]: theirs["name"] for ours, theirs in pairs})
             pool.options["sessions_of"] = owner.name
             return True
     return False
 
 
 def _compare_keys_differently(pool: PoolDraft, other: PoolDraft) -> bool:
+    """Return whether the pools read the same key but treat it differently, as by `ignore_case`."""
     return any(
-        source_of(one) == source_of(two)
+        source_of(rule) == source_of(other_rule)
         and any(
-            one.get(each) != two.get(each) for each in (*KEY_FORM, "ipv4_prefix", "ipv6_prefix")
+            rule.get(option) != other_rule.get(option)
+            for option in (*KEY_FORM, "ipv4_prefix", "ipv6_prefix")
         )
-        for one in pool.options["sticky"]
-        for two in other.options["sticky"]
+        for rule in pool.options["sticky"]
+        for other_rule in other.options["sticky"]
     )
 
 
-def _rename(pool: PoolDraft, names: dict[str, str]) -> None:
-    """Rename backends; the old proxy's cookies keep their former names."""
+def _rename(pool: PoolDraft, new_names: dict[str, str]) -> None:
+    """Rename backends by `new_names`; the old proxy's cookies keep their former values."""
     backends = [row.options for row in pool.backends]
-    old = pool.options.get("old_proxy", {})
-    if "cookie" in old and [*names] != [*names.values()]:
-        listed = [{key: b[key] for key in ("name", "weight") if key in b} for b in backends]
-        for server in old.setdefault("server", listed):
+    old_proxy = pool.options.get("old_proxy", {})
+    if "cookie" in old_proxy and [*new_names] != [*new_names.values()]:
+        # A server's cookie value defaults to its name, so write it down before the name changes.
+        default_servers = [
+            {key: backend[key] for key in ("name", "weight") if key in backend}
+            for backend in backends
+        ]
+        for server in old_proxy.setdefault("server", default_servers):
             server.setdefault("cookie", server["name"])
-    for each in (*backends, *old.get("server", ())):
-        each["name"] = names.get(each["name"], each["name"])
+    for options in (*backends, *old_proxy.get("server", ())):
+        options["name"] = new_names.get(options["name"], options["name"])
 
 
 def _were_together(pool: PoolDraft, other: PoolDraft) -> bool:
-    """Return whether pools with different machines have kept at least some clients together."""
-    has_cookie = any(by != "source-ip" for by, _ in {*_keys(pool)} & {*_keys(other)})
-    overlap = any(
-        {*map(way, _machines(pool))} & {*map(way, _machines(other))}
-        for way in (_address, _name_and_host)
+    """Return whether the old proxy sent at least some clients to one machine in both pools."""
+    has_common_key = any(
+        key_kind != "source-ip" for key_kind, _ in {*_keys(pool)} & {*_keys(other)}
     )
-    return bool(pool.tables & other.tables) or (has_cookie and overlap)
+    has_common_backend = any(
+        {*map(identity, _machines(pool))} & {*map(identity, _machines(other))}
+        for identity in (_address, _name_and_host)
+    )
+    return bool(pool.tables & other.tables) or (has_common_key and has_common_backend)
 
 
 def _old_hash(pool: PoolDraft) -> list[object]:
     """Return the inputs of the old proxy's hash; pools with equal inputs chose the same machine."""
-    if "hash" not in (old := pool.options.get("old_proxy", {})):
+    old_proxy = pool.options.get("old_proxy", {})
+    if "hash" not in old_proxy:
         return []
     backends = [row.options for row in pool.backends]
-    hosts = {each["name"]: _host(each) for each in backends}
-    backups = {each["name"] for each in backends if each.get("backup")}
-    servers = [each for each in old.get("server", backends) if each["name"] not in backups]
-    weights = [each.get("weight", 1) for each in servers]
-    if old["hash"] == "nginx-consistent":
-        addresses = {each["name"]: _address(each) for each in backends}
-        spelled = [each.get("address", addresses.get(each["name"])) for each in servers]
-        return [old.get("mapped_ipv4"), old.get("hash_of"), {*zip(spelled, weights, strict=True)}]
-    unit = math.gcd(*weights) if old["hash"] == "haproxy" and any(weights) else 1
-    places = [hosts.get(each["name"]) for each in servers]
-    return [old["mapped_ipv4"], places, [weight // unit for weight in weights]]
+    hosts = {backend["name"]: _host(backend) for backend in backends}
+    backups = {backend["name"] for backend in backends if backend.get("backup")}
+    servers = [
+        server for server in old_proxy.get("server", backends) if server["name"] not in backups
+    ]
+    weights = [server.get("weight", 1) for server in servers]
+
+    if old_proxy["hash"] == "nginx-consistent":
+        # This hash depends on the addresses as they were written, and not on their order.
+        addresses = {backend["name"]: _address(backend) for backend in backends}
+        written_addresses = [
+            server.get("address", addresses.get(server["name"])) for server in servers
+        ]
+        return [
+            old_proxy.get("mapped_ipv4"),
+            old_proxy.get("hash_of"),
+            {*zip(written_addresses, weights, strict=True)},
+        ]
+
+    # HAProxy's hash depends only on the ratios of the weights.
+    divisor = math.gcd(*weights) if old_proxy["hash"] == "haproxy" and any(weights) else 1
+    ordered_hosts = [hosts.get(server["name"]) for server in servers]
+    return [old_proxy["mapped_ipv4"], ordered_hosts, [weight // divisor for weight in weights]]
 
 
 def _keys(pool: PoolDraft) -> list[tuple[str, str]]:
+    """Return (kind, name) for the key of each sticky rule, such as `("cookie", "SID")`."""
     return [(rule["by"], rule.get("name", "")) for rule in pool.options.get("sticky", ())]
 
 

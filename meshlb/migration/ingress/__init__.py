@@ -1,1 +1,1 @@
-"""Reads Ingress objects of Kubernetes; `objects` is the place to begin."""
+"""Imports Kubernetes Ingress objects; `objects.read` is the entry point."""

@@ -1,4 +1,4 @@
-"""Interprets Ingress objects for the load balancers of AWS, Azure and Google: paths and actions."""
+"""Interprets the paths and actions of Ingress objects for AWS, Azure and Google load balancers."""
 
 import json
 import re
@@ -9,6 +9,7 @@ from meshlb.foreign_config.notes import ROUTE_LOST, Notes
 from meshlb.migration.ingress.yaml_nodes import YamlNode
 
 ACTIONS: Final = "alb.ingress.kubernetes.io/actions."
+"""The prefix of the annotations that define the actions of an AWS ALB, in JSON."""
 
 _CLOUDS: Final = {
     "AWS": re.compile(r"alb\b|alb\.ingress\.kubernetes\.io/"),
@@ -18,7 +19,7 @@ _CLOUDS: Final = {
         r"kubernetes\.io/ingress\.(?:allow-http|(?:global|regional)-static-ip-name)"
     ),
 }
-"""Matches the classes and annotations of each cloud's load balancer."""
+"""For each cloud, a pattern for the Ingress classes and annotations of its load balancer."""
 
 
 def cloud_of(class_name: str, annotations: YamlNode) -> str:
@@ -30,17 +31,17 @@ def cloud_of(class_name: str, annotations: YamlNode) -> str:
 
 
 def is_exact(path: YamlNode, cloud: str) -> bool:
-    """Return whether a cloud defaults to an exact match for this path, which has no `*`."""
+    """Return whether the cloud's load balancer matches this path exactly; it has no `*`."""
     text = path["path"].text
-    is_typed = path["pathType"].text in ("Exact", "Prefix")
+    has_explicit_type = path["pathType"].text in ("Exact", "Prefix")
     # For Azure `/` always is the whole site.
-    return bool(cloud and text) and not is_typed and (text, cloud) != ("/", "Azure")
+    return bool(cloud and text) and not has_explicit_type and (text, cloud) != ("/", "Azure")
 
 
 def action_of(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
     """Return the route options for an AWS ALB action, which a rule names in place of a Service.
 
-    None, with a note, if it has no counterpart.
+    If the action cannot be converted, add a note for the operator and return None.
     """
     action = annotations[ACTIONS + name]
     try:
@@ -48,31 +49,38 @@ def action_of(annotations: YamlNode, name: str, notes: Notes) -> Options | None:
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         options = None
     if options is None:
-        instead = "cannot be converted: write a route with `redirect` or `refuse` in its place"
-        notes.add(action.place, f"actions.{name}", ROUTE_LOST + instead)
+        advice = "cannot be converted: write a route with `redirect` or `refuse` in its place"
+        notes.add(action.place, f"actions.{name}", ROUTE_LOST + advice)
     return options
 
 
 def _options_of(action: Any) -> Options | None:
+    """Return the route options for a fixed response or a redirect; None if it has no equivalent."""
     if action["type"] == "fixed-response":
         fixed_response = action["fixedresponseconfig"]
         status = str(fixed_response["statuscode"])
         text = fixed_response.get("messagebody", "")
-        answer = fixed_answer(status, text, fixed_response.get("contenttype", ""))
-        if int(status) >= 400 and not (text and answer):
+        response = fixed_answer(status, text, fixed_response.get("contenttype", ""))
+        # An error status without a usable body becomes a plain refusal.
+        if int(status) >= 400 and not (text and response):
             return refusal(int(status))
-        return None if answer is None else {"answer": answer}
-    to = action["redirectconfig"]
-    protocol = to.get("protocol", "HTTPS").lower().replace("#{protocol}", "https")
-    host = to.get("host", "#{host}").replace("#{host}", "{host}")
-    url = f"{protocol}://{host}{to.get('path', '').replace('/#{path}', '')}"
+        return None if response is None else {"answer": response}
+
+    # Any other type of action lacks this key, and the caller handles the `KeyError`.
+    redirect = action["redirectconfig"]
+    protocol = redirect.get("protocol", "HTTPS").lower().replace("#{protocol}", "https")
+    host = redirect.get("host", "#{host}").replace("#{host}", "{host}")
+    url = f"{protocol}://{host}{redirect.get('path', '').replace('/#{path}', '')}"
     if url == "https://{host}" or not fits("listener.*.routes.*.redirect", url):
         return None
-    return {"redirect": url, "redirect_status": 301 if to.get("statuscode") == "HTTP_301" else 302}
+    return {
+        "redirect": url,
+        "redirect_status": 301 if redirect.get("statuscode") == "HTTP_301" else 302,
+    }
 
 
-def _with_lower_case_keys(found: Any) -> Any:
-    """Return `found` with keys in lower case, because people write both `Type` and `type`."""
-    if isinstance(found, dict):
-        return {key.lower(): _with_lower_case_keys(value) for key, value in found.items()}
-    return found
+def _with_lower_case_keys(parsed: Any) -> Any:
+    """Return parsed JSON with keys in lower case, because people write `Type` and `type`."""
+    if isinstance(parsed, dict):
+        return {key.lower(): _with_lower_case_keys(value) for key, value in parsed.items()}
+    return parsed

@@ -1,13 +1,13 @@
-"""Reads Ingress objects of Kubernetes into a draft, by the translation that nodes use for them.
+"""Imports Kubernetes Ingress objects, with the translation that running nodes use for them.
 
 The result is a static file, so Services become DNS names, and Secrets become mounted files. If an
-access rule (a *guard*) cannot be enforced, the routes of its object are *closed*: they get a route
-in front that refuses everybody, which the operator can delete after a review.
+access rule cannot be enforced, the import fails closed: it puts a route that refuses everybody in
+front of the object's routes, which the operator can delete after a review.
 
-`_Reader.read` splits each Ingress by host, runs `translate_host` on each host, and adds the routes
-to the listeners of the *draft*, the meshlb configuration under construction. The translation calls
-back into `_Reader` for pools and Secrets. Its findings become *notes* for the operator: `place` is
-the input line, `what` the setting, and `instead` the advice.
+`_Reader.read` splits each Ingress by host, and runs `translate_host` on each host. It adds the
+routes to the listeners of the `Draft`, the meshlb configuration under construction. The translation
+calls back into `_Reader` for pools and Secrets. It returns a `Finding` for whatever meshlb cannot
+reproduce, and each becomes a note for the operator: an input line, a setting and some advice.
 """
 
 import json
@@ -60,14 +60,14 @@ from meshlb.model import Address
 
 HTTP: Final = 8080
 HTTPS: Final = 8443
-"""Ports that a container may bind to; its Service has 80 and 443."""
+"""The listeners' ports, which a container may bind to; its Service has 80 and 443."""
 
 _LOSES_AFFINITY: Final = re.compile(
     r"^(?:affinity|upstream-hash-by|meshlb\.io/shared-key) .*; ignored$|has sticky sessions in "
     r"|^\S*/\S*(?:sticky|persistence|affinity)|stickiness\.enabled=true"
     r"|^\S*/(?:load-balance|balance-algorithm|lb-method) (?:ip_hash|hash|hdr|source|ur[il])"
 )
-"""Matches the findings that mean lost stickiness, whose notes get the label `NOT_STICKY`."""
+"""Matches the findings that mean lost stickiness, whose advice gets the prefix `NOT_STICKY`."""
 
 _LOSES_PATH: Final = re.compile(r"get 503$|^needs `use-regex`")
 """Matches the advice for a path that the old controller served, and the new file does not."""
@@ -91,56 +91,69 @@ def read(text: str, start: SourceLine, draft: Draft, *, secrets: PurePath) -> No
     Raises:
         UnreadableError: the text is neither YAML nor JSON, or has no Ingress.
     """
-    found: dict[str, list[YamlNode]] = {}
+    objects_by_kind: dict[str, list[YamlNode]] = {}
     for document in documents(text, start):
-        for each in _objects(document):
-            found.setdefault(each["kind"].text.lower(), []).append(each)
-    if "ingress" not in found:
+        for manifest in _objects(document):
+            objects_by_kind.setdefault(manifest["kind"].text.lower(), []).append(manifest)
+    if "ingress" not in objects_by_kind:
         raise UnreadableError(
             f"{start.file}: expected an object of the kind Ingress, and found none"
         )
-    services = {_name(each): each for each in found.get("service", ())}
-    _Reader(draft, services, secrets).read(found["ingress"])
-    _note_classes(found["ingress"], draft.notes)
+
+    services = {_name(manifest): manifest for manifest in objects_by_kind.get("service", ())}
+    _Reader(draft, services, secrets).read(objects_by_kind["ingress"])
+    _note_classes(objects_by_kind["ingress"], draft.notes)
     draft.defaults |= defaults.OF_INGRESS_NGINX
-    for kind, objects in found.items():
-        for each in objects:
-            _note_other(kind, each, draft)
+    for kind, objects in objects_by_kind.items():
+        for manifest in objects:
+            _note_other(kind, manifest, draft)
 
 
-def _note_other(kind: str, other: YamlNode, draft: Draft) -> None:
-    """Add notes on an object that is not an Ingress, if a controller has read it."""
-    name = _name(other).name
+def _note_other(kind: str, manifest: YamlNode, draft: Draft) -> None:
+    """Add notes if `manifest` is a controller's ConfigMap, or another kind of routing object."""
+    name = _name(manifest).name
     notes = draft.notes
     if kind == "configmap" and "nginx" in name:
-        for key, value in other["data"].items():
-            why = other_controllers.why_open(key, value.text)
-            if why and (may_refuse(value.text) or not key.endswith(("snippet", "snippets"))):
-                draft.lost.append(LostRule(value.place, key, why, lambda: draft.listeners))
+        for key, value in manifest["data"].items():
+            exposure_advice = other_controllers.why_open(key, value.text)
+            # A setting that restricts access fails closed, on all listeners. A snippet counts as
+            # one only if it has a directive that may refuse clients.
+            if exposure_advice and (
+                may_refuse(value.text) or not key.endswith(("snippet", "snippets"))
+            ):
+                draft.lost.append(
+                    LostRule(value.place, key, exposure_advice, lambda: draft.listeners)
+                )
             else:
                 notes.add(value.place, key, "the import does not read the controller's ConfigMap")
     elif re.search("gateway|middleware|httpproxy|route|virtualserv", kind):
-        instead = "is not an Ingress; left out"
+        advice = "is not an Ingress; left out"
         if kind.endswith(("route", "routetcp", "routeudp", "proxy", "server", "service")):
-            instead = ROUTE_LOST + instead
-        notes.add(other.place, f"{other['kind'].text} {name}", instead)
+            advice = ROUTE_LOST + advice
+        notes.add(manifest.place, f"{manifest['kind'].text} {name}", advice)
 
 
 def _label_of(finding: Finding, value: YamlNode) -> str:
+    """Return the prefix that marks a finding's advice as a lost route or lost stickiness, or "".
+
+    `value` is the YAML value that the finding is about.
+    """
     if finding.subject.startswith("path ") and _LOSES_PATH.search(finding.advice):
         return ROUTE_LOST
-    is_lost = _LOSES_AFFINITY.search(f"{finding.subject} {value.text} {finding.advice}")
-    return NOT_STICKY if is_lost else ""
+    loses_affinity = _LOSES_AFFINITY.search(f"{finding.subject} {value.text} {finding.advice}")
+    return NOT_STICKY if loses_affinity else ""
 
 
 def _note_classes(ingresses: Sequence[YamlNode], notes: Notes) -> None:
+    """Add a note if the Ingresses have several classes, since these now share listeners."""
     classes: dict[str, SourceLine] = {}
-    for name in filter(None, map(_class_of, ingresses)):
-        classes.setdefault(name.text, name.place)
+    for class_name in filter(None, map(_class_of, ingresses)):
+        classes.setdefault(class_name.text, class_name.place)
     if len(classes) > 1:
-        (place, *_), names = classes.values(), " and ".join(classes)
-        instead = "they share the same listeners now: import each class on its own to part them"
-        notes.add(place, f"the classes {names}", instead, exposes=True)
+        first_line, *_ = classes.values()
+        names = " and ".join(classes)
+        advice = "they share the same listeners now: import each class on its own to part them"
+        notes.add(first_line, f"the classes {names}", advice, exposes=True)
 
 
 def _objects(document: YamlNode) -> Iterator[YamlNode]:
@@ -149,12 +162,12 @@ def _objects(document: YamlNode) -> Iterator[YamlNode]:
         yield from document["items"].each()
     elif document["kind"]:
         yield document
-    else:
+    else:  # The document may be a plain list of objects.
         yield from document.each()
 
 
-def _name(each: YamlNode) -> Name:
-    metadata = each["metadata"]
+def _name(manifest: YamlNode) -> Name:
+    metadata = manifest["metadata"]
     return Name(metadata["namespace"].text or "default", metadata["name"].text)
 
 
@@ -164,12 +177,16 @@ def _class_of(ingress: YamlNode) -> YamlNode:
 
 
 def _annotation(ingress: YamlNode, name: str) -> YamlNode:
+    """Return an annotation of ingress-nginx, under its current prefix or its earlier one."""
     annotations = ingress.at("metadata", "annotations")
     return annotations[PREFIXES[0] + name] or annotations[PREFIXES[1] + name]
 
 
 def _service_of(backend: YamlNode) -> tuple[str, str]:
-    """Return the name and the port of a Service, in the current notation or the earlier one."""
+    """Return the name and the port of the Service that an Ingress backend refers to.
+
+    `serviceName` and `servicePort` are the notation of the API's beta versions.
+    """
     name = backend.at("service", "name")
     port = backend.at("service", "port")
     number = port["number"] or port["name"] or backend["servicePort"]
@@ -177,7 +194,11 @@ def _service_of(backend: YamlNode) -> tuple[str, str]:
 
 
 class _Reader:
-    """Reads all objects of a file; implements `Surroundings`."""
+    """Reads all Ingress objects of one import into a draft.
+
+    It also implements `Surroundings`, the protocol through which `translate_host` asks for pools
+    and for the files of Secrets.
+    """
 
     is_in_cluster = True
     is_reviewed = allows_snippets = True
@@ -189,113 +210,148 @@ class _Reader:
         self.secrets = secrets
         self.objects: dict[Name, YamlNode] = {}
         self.places: dict[tuple[Name, str], YamlNode] = {}
-        """Maps (Ingress, `Finding.subject`) to the YAML node whose line a note should name."""
+        """The YAML node whose line a note should name, by Ingress and `Finding.subject`."""
         self.hosts: dict[str, list[HostIngress]] = {}
+        """For each host, the parts of the Ingresses that concern it; "" is the default host."""
         self.mounted: dict[str, str] = {}
-        """The namespace of the first Secret of each name."""
+        """For each name of a Secret, the namespace in which it was first seen."""
         self.pools: dict[str, str] = {}
-        """The names of the pools, by all of their options."""
+        """The name of each pool that has been added, by the `repr` of its options."""
         self.certificates: dict[PurePath, SourceLine] = {}
+        """The folder of each TLS Secret, and the line that first names it."""
         self.passed: dict[str, str] = {}
-        """The pools of the hosts whose backends terminate TLS."""
+        """The pool of each host with `ssl-passthrough`, whose backends terminate TLS."""
         self.count = 0
 
     def read(self, ingresses: Sequence[YamlNode]) -> None:
+        """Translate the Ingresses, and add listeners for HTTP, HTTPS and TLS passthrough."""
         for ingress in ingresses:
             self._read_object(ingress)
+
         config = ControllerConfig({"proxy-request-buffering": "on"})
-        place = ingresses[0].place
+        source_line = ingresses[0].place
         drafts = {
             host: translate_host(host, self.hosts[host], self, config, {})
             # Exact hosts come first, then wildcards, then the default host "".
             for host in sorted(self.hosts, key=lambda host: (not host, "*" in host))
         }
-        for host, made in drafts.items():
-            self._note(host, made)
+        for host, host_draft in drafts.items():
+            self._note(host, host_draft)
+
         options: Options = {"first_route_wins": True}
-        plain = self.draft.add_listener(
-            place, "http", Address("0.0.0.0", HTTP), "port 80 of the Ingress", **options
+        http_listener = self.draft.add_listener(
+            source_line, "http", Address("0.0.0.0", HTTP), "port 80 of the Ingress", **options
         )
-        plain.options["headers"] = usual_fields(config, has_tls=False)
-        plain.routes = self._rows({host: made.plain for host, made in drafts.items()})
-        secure = {host: made.secure for host, made in drafts.items() if made.has_tls}
-        if secure:
-            self._add_https(place, secure, usual_fields(config, has_tls=True))
-            self._add_client_checks([drafts[host] for host in secure])
+        http_listener.options["headers"] = usual_fields(config, has_tls=False)
+        http_listener.routes = self._rows(
+            {host: host_draft.plain for host, host_draft in drafts.items()}
+        )
+        tls_routes = {
+            host: host_draft.secure for host, host_draft in drafts.items() if host_draft.has_tls
+        }
+        if tls_routes:
+            self._add_https(source_line, tls_routes, usual_fields(config, has_tls=True))
+            self._add_client_checks([drafts[host] for host in tls_routes])
+
+        # A listener traces only the routes that ask for it.
         for listener in self.draft.listeners:
             if any(row.options.get("trace") for row in listener.routes):
                 listener.options["tracing"] = {"by_default": False}
-        self._add_passthrough(place, HTTPS + bool(secure))
+
+        # If the HTTPS listener has taken its port, passthrough gets the next one.
+        passthrough_port = HTTPS + 1 if tls_routes else HTTPS
+        self._add_passthrough(source_line, passthrough_port)
 
     # Objects ---------------------------------------------------------------------------------
 
     def _read_object(self, ingress: YamlNode) -> None:
+        """Split an Ingress by host, and add the parts to `hosts`."""
         name = _name(ingress)
         spec = ingress["spec"]
-        while name in self.objects:
+        while name in self.objects:  # Keep objects of the same name apart.
             name = Name(name.namespace, f"{name.name}+")
         self.objects[name] = ingress
-        if re.search(r"internal|private", (kind := _class_of(ingress)).text):
-            self._close(name, kind.place, f"the class {kind.text}", other_controllers.INTERNAL)
+        # Such a class was probably reachable only from a private network.
+        ingress_class = _class_of(ingress)
+        if re.search(r"internal|private", ingress_class.text):
+            self._close(
+                name,
+                ingress_class.place,
+                f"the class {ingress_class.text}",
+                other_controllers.INTERNAL,
+            )
+
         annotations = self._annotations(name, ingress)
-        default = spec["defaultBackend"] or spec["backend"]
-        shared: Options = {"defaultBackend": self._backend(name, default)} if default else {}
-        self.places[name, "defaultBackend"] = default
-        rules: dict[str, list[Options]] = {"": []} if default else {}
+        default_backend = spec["defaultBackend"] or spec["backend"]
+        common_spec: Options = (
+            {"defaultBackend": self._backend(name, default_backend)} if default_backend else {}
+        )
+        self.places[name, "defaultBackend"] = default_backend
+        rules_by_host: dict[str, list[Options]] = {"": []} if default_backend else {}
         for rule in spec["rules"].each():
-            paths = [self._path(name, each) for each in rule.at("http", "paths").each()]
-            own = rules.setdefault(rule["host"].text.lower(), [])
-            own.append({"http": {"paths": list(filter(None, paths))}})
-        passes = _annotation(ingress, "ssl-passthrough").text.lower() == "true"
-        secure = set() if passes else self._read_tls(name, spec)
-        for host, own in rules.items():
-            has_tls = not secure.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
-            own_spec = {**shared, "rules": own, "tls": [{}] * has_tls}
-            own_spec[OTHER_TLS] = bool(secure) and not has_tls
-            part = HostIngress(name, annotations, own_spec, {}, {})
-            self.hosts.setdefault(host, []).append(self._passing(host, part) if passes else part)
+            paths = [self._path(name, path) for path in rule.at("http", "paths").each()]
+            host_rules = rules_by_host.setdefault(rule["host"].text.lower(), [])
+            host_rules.append({"http": {"paths": list(filter(None, paths))}})
+
+        is_passthrough = _annotation(ingress, "ssl-passthrough").text.lower() == "true"
+        tls_hosts = set() if is_passthrough else self._read_tls(name, spec)
+        for host, host_rules in rules_by_host.items():
+            # A `tls` entry covers the host if it names no host, this one, or its wildcard.
+            has_tls = not tls_hosts.isdisjoint(("", host, f"*.{host.partition('.')[2]}"))
+            host_spec = {**common_spec, "rules": host_rules, "tls": [{}] if has_tls else []}
+            host_spec[OTHER_TLS] = bool(tls_hosts) and not has_tls
+            part = HostIngress(name, annotations, host_spec, {}, {})
+            self.hosts.setdefault(host, []).append(
+                self._passing(host, part) if is_passthrough else part
+            )
 
     def _annotations(self, name: Name, ingress: YamlNode) -> dict[str, str]:
-        """Return the annotations that are left to the translation."""
+        """Return the annotations for `translate_host`, without those that this module handles."""
         annotations = {}
         for key, value in ingress.at("metadata", "annotations").items():
             subject = key.partition("/")[2] if key.startswith(PREFIXES) else key
             self.places[name, subject] = value
             if "cert-manager.io/" in key and "issuer" in key:
-                instead = (
+                advice = (
                     "HTTP-01 needs an Ingress controller: use DNS-01, and run `meshlb reload` "
                     "after each renewal"
                 )
-                self.notes.add(value.place, key, instead)
+                self.notes.add(value.place, key, advice)
             elif not subject.startswith((*_OF_LISTENERS, clouds.ACTIONS)):
                 annotations[key] = value.text
         return annotations
 
     def _path(self, name: Name, path: YamlNode) -> Options | None:
-        """Return a path as the API server would send it; None if it is left out."""
+        """Return a path of an Ingress as the API server would send it; None if it is left out."""
         self.count += 1
         if self.count > ROUTES_MAX:
             raise UnreadableError(
                 f"{path.place}: expected at most {ROUTES_MAX:,} paths in all Ingress objects; "
                 "import them in parts"
             )
+
         ingress = self.objects[name]
         text = path["path"].text or "/"
         self.places[name, f"path {text}"] = path["path"]
+        # The load balancers of the clouds have their own rules for matching paths.
         cloud = clouds.cloud_of(_class_of(ingress).text, ingress.at("metadata", "annotations"))
-        kind = path["pathType"].text or UNSPECIFIED
-        if cloud and "*" in text and kind != EXACT:
-            kind = WILDCARDS
+        path_type = path["pathType"].text or UNSPECIFIED
+        if cloud and "*" in text and path_type != EXACT:
+            path_type = WILDCARDS
         elif clouds.is_exact(path, cloud):
-            kind = EXACT
+            path_type = EXACT
         backend = self._backend(name, path["backend"])
-        return None if backend is None else {"path": text, "pathType": kind, "backend": backend}
+        return (
+            None if backend is None else {"path": text, "pathType": path_type, "backend": backend}
+        )
 
     def _backend(self, name: Name, backend: YamlNode) -> Options | None:
+        """Return the Service or the route options of a backend; None if it cannot be converted."""
         service, port = _service_of(backend)
         self.places.setdefault((name, f"service {service}"), backend)
         if port != "use-annotation":
             return {"service": {"name": service, "port": {"name": port}}}
+        # With this port, an AWS ALB takes the Service's name as that of an action in an annotation.
         annotations = self.objects[name].at("metadata", "annotations")
         options = clouds.action_of(annotations, service, self.notes)
         return None if options is None else {"options": options}
@@ -303,36 +359,42 @@ class _Reader:
     def _read_tls(self, name: Name, spec: YamlNode) -> set[str]:
         """Collect the Secrets with certificates, and return the hosts with TLS; "" is any host."""
         hosts: set[str] = set()
-        for each in spec["tls"].each():
-            hosts.update([host.text.lower() for host in each["hosts"].each()] or [""])
-            if secret := each["secretName"]:
+        for tls_entry in spec["tls"].each():
+            hosts.update([host.text.lower() for host in tls_entry["hosts"].each()] or [""])
+            if secret := tls_entry["secretName"]:
                 folder = self._mounted(name.namespace, secret.text)
                 self.certificates.setdefault(folder, secret.place)
         return hosts
 
     def _passing(self, host: str, part: HostIngress) -> HostIngress:
         """Record `host` for TLS passthrough, and return an Ingress that redirects HTTP to HTTPS."""
-        backends = (p["backend"] for rule in part.spec["rules"] for p in rule["http"]["paths"])
-        if service := next((each.get("service") for each in backends), None):
+        backends = (
+            path["backend"] for rule in part.spec["rules"] for path in rule["http"]["paths"]
+        )
+        # The proxy cannot see paths within TLS, so the first path's Service gets all clients.
+        if service := next((backend.get("service") for backend in backends), None):
             try:
                 pool = self.service_pool(part, service["name"], service["port"]["name"], {})
                 self.passed.setdefault(host, pool)
             except RejectedError as error:
                 self._add_note(part.name, error.finding, is_rejected=True)
+
         redirect = {"path": "/", "backend": {"options": {"redirect": "https://{host}"}}}
-        rules = [{"http": {"paths": [redirect]}}] * bool(host)
+        rules = [{"http": {"paths": [redirect]}}] if host else []
         return HostIngress(part.name, {}, {"rules": rules, "tls": []}, {}, {})
 
-    # Surroundings ----------------------------------------------------------------------------
+    # The `Surroundings` protocol -------------------------------------------------------------
 
     def _mounted(self, namespace: str, secret: str) -> PurePath:
-        """Return the folder of a Secret, whose name may begin with another namespace."""
-        there, _, name = secret.rpartition("/")
-        namespace = there or namespace
+        """Return the folder for a Secret that is named as `NAME` or `NAMESPACE/NAME`."""
+        named_namespace, _, name = secret.rpartition("/")
+        namespace = named_namespace or namespace
+        # If Secrets of several namespaces have one name, the later ones get a suffix.
         is_first = self.mounted.setdefault(name, namespace) == namespace
         return self.secrets / label(name if is_first else f"{name}-{namespace}")
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
+        """Return the mounted htpasswd file of a Secret; raise `ValueError` if it is unusable."""
         if is_map:
             raise ValueError("expected the users in the key `auth`, as htpasswd writes them")
         path = Path(self._mounted(ingress.name.namespace, secret) / "auth")
@@ -343,214 +405,297 @@ class _Reader:
         return path
 
     def authority_files(self, ingress: HostIngress, secret: str) -> Options:
+        """Return the TLS options for the CA in a Secret, and for its CRL if that is mounted."""
         folder = Path(self._mounted(ingress.name.namespace, secret))
-        revoked = {"client_crl": str(folder / "ca.crl")} if (folder / "ca.crl").exists() else {}
-        return {"client_ca": str(folder / "ca.crt"), **revoked}
+        crl_option = {"client_crl": str(folder / "ca.crl")} if (folder / "ca.crl").exists() else {}
+        return {"client_ca": str(folder / "ca.crt"), **crl_option}
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
+        """Add a pool that finds a Service through DNS, and return the pool's name.
+
+        `port` is a number or a name, and `pool` has the options that annotations ask for.
+        """
         name = Name(ingress.name.namespace, service)
-        place = self._place(ingress.name, service)
-        known = self.services.get(name, YamlNode(place))
-        is_headless = known.at("spec", "clusterIP").text == "None"
-        is_external = known.at("spec", "type").text == "ExternalName"
-        number = parse_number(port)
-        for each in known.at("spec", "ports").each():
-            if port in (each["name"].text, each["port"].text):
-                # These Services do not resolve to an address that forwards to the target port.
-                target = each["targetPort"].text if is_headless or is_external else ""
-                number = parse_number(target or each["port"].text)
+        source_line = self._place(ingress.name, service)
+        manifest = self.services.get(name, YamlNode(source_line))  # Empty unless it was imported.
+        is_headless = manifest.at("spec", "clusterIP").text == "None"
+        is_external = manifest.at("spec", "type").text == "ExternalName"
+        port_number = parse_number(port)
+        for service_port in manifest.at("spec", "ports").each():
+            if port in (service_port["name"].text, service_port["port"].text):
+                # A headless or external Service has no cluster IP that forwards to `targetPort`.
+                target = service_port["targetPort"].text if is_headless or is_external else ""
+                port_number = parse_number(target or service_port["port"].text)
+
         host = f"{service}.{name.namespace}.svc.cluster.local"
-        host = known.at("spec", "externalName").text if is_external else host
-        # The name in DNS leads to the address of the Service in any case.
-        options = {option: each for option, each in pool.items() if option != SERVICE_UPSTREAM}
-        if number and number < 1 << 16 and (backends := external_backends(host, number)):
+        host = manifest.at("spec", "externalName").text if is_external else host
+        # `service_upstream` asks for the Service's own address, which its DNS name gives anyway.
+        options = {
+            option: setting for option, setting in pool.items() if option != SERVICE_UPSTREAM
+        }
+        # An `externalName` that is an IP address needs no discovery.
+        if (
+            port_number
+            and port_number < 1 << 16
+            and (backends := external_backends(host, port_number))
+        ):
             return self.listed_pool(ingress, {**options, "backend": backends})
-        source = f"dns:{host}:{number}" if number else f"srv:_{port}._tcp.{host}"
+        # A port whose number is unknown is looked up by its name, in an SRV record.
+        source = f"dns:{host}:{port_number}" if port_number else f"srv:_{port}._tcp.{host}"
         if not fits("pool.*.discover", source):
             raise RejectedError(f"service {service}", "expected a valid name and port")
-        for key, value in known.at("metadata", "annotations").items():
-            if found := other_controllers.finding_of(key, value.text):
-                instead = _label_of(found, value) + found.advice
-                note = (
-                    partial(self._close, ingress.name) if found.is_access_rule else self.notes.add
+
+        for key, value in manifest.at("metadata", "annotations").items():
+            if finding := other_controllers.finding_of(key, value.text):
+                advice = _label_of(finding, value) + finding.advice
+                report = (
+                    partial(self._close, ingress.name) if finding.is_access_rule else self.notes.add
                 )
-                note(value.place, found.quoted, instead)
+                report(value.place, finding.quoted, advice)
+
         if pool.keys() & {"sticky", "hash_by"} and not is_headless:
-            instead = (
+            advice = (
                 "sticky sessions need the addresses of the pods: use a headless Service here "
                 "(`clusterIP: None`), with the port of the pods"
             )
-            self.notes.add(place, f"service {service}", NOT_STICKY + instead)
+            self.notes.add(source_line, f"service {service}", NOT_STICKY + advice)
         if "hash_by" in pool:
-            self.notes.add(place, f"service {service}", AS_FOR_CACHES)
+            self.notes.add(source_line, f"service {service}", AS_FOR_CACHES)
         for rule in pool.get("sticky", ())[:1]:
+            # The key may look like one that many clients share, such as the id of a chat room.
             if "shared" not in rule and ForeignKey(rule["by"], rule.get("name", "")).is_shared:
                 options["sticky"] = [{**rule, "shared": True}]
-                self.notes.add(place, f"the key of service {service}", SHARED)
+                self.notes.add(source_line, f"the key of service {service}", SHARED)
+
+        # The pool is named after the Service, with the namespace if another one has that name.
         title = f"service {name}"
-        is_first = service not in self.draft.pools or self.draft.pools[service].title == title
-        wanted = service if is_first else f"{service}-{name.namespace}"
-        return self._pool(place, wanted, title, {**options, "discover": source})
+        is_name_free = service not in self.draft.pools or self.draft.pools[service].title == title
+        pool_name = service if is_name_free else f"{service}-{name.namespace}"
+        return self._pool(source_line, pool_name, title, {**options, "discover": source})
 
     def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+        """Return False: an import has no existing file whose pools could replace a Service's."""
         return False
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
-        addresses = [each["address"] for each in pool["backend"]]
+        """Add a pool whose options list its backends, and return its name."""
+        addresses = [backend["address"] for backend in pool["backend"]]
         if any(map(_is_near, addresses)):
             raise RejectedError(addresses[0], "is on the machine of the old controller")
         address = backend_address(addresses[0])
-        place = self.objects[ingress.name].place
+        source_line = self.objects[ingress.name].place
         assert address is not None
-        return self._pool(place, f"{address.host}-{address.port}", addresses[0], pool)
+        return self._pool(source_line, f"{address.host}-{address.port}", addresses[0], pool)
 
-    def _pool(self, place: SourceLine, name: str, title: str, options: Options) -> str:
+    def _pool(self, source_line: SourceLine, name: str, title: str, options: Options) -> str:
         """Return the name of the pool with these options, which is added if it is new."""
         if (key := repr(options)) not in self.pools:
-            pool = self.draft.add_pool(place, name, title)
+            pool = self.draft.add_pool(source_line, name, title)
             pool.options = dict(options)
-            pool.backends = [Row(place, each) for each in pool.options.pop("backend", ())]
+            pool.backends = [
+                Row(source_line, backend) for backend in pool.options.pop("backend", ())
+            ]
             self.pools[key] = pool.name
         return self.pools[key]
 
     # Notes -----------------------------------------------------------------------------------
 
     def _place(self, name: Name, service: str) -> SourceLine:
+        """Return the line at which the Ingress `name` first refers to `service`."""
         return self.places[name, f"service {service}"].place
 
-    def _note(self, host: str, made: HostDraft) -> None:
-        for name, findings in made.findings.items():
-            for each in findings:
-                self._add_note(name, each)
-            forces = _annotation(self.objects[name], "force-ssl-redirect")
-            if forces.text.lower() == "true" and not made.has_tls:
-                instead = "set `trusted_proxies` to the TLS-terminating proxy, or redirects loop"
-                self.notes.add(forces.place, f"force-ssl-redirect of {host}", instead)
-        for name, each in made.rejected.items():
-            closed = f"{each.advice}; so everybody gets 503" if name in made.findings else ""
-            self._add_note(name, each._replace(advice=closed or each.advice), is_rejected=True)
+    def _note(self, host: str, host_draft: HostDraft) -> None:
+        """Turn the findings and the rejected Ingresses of one host into notes for the operator."""
+        for name, findings in host_draft.findings.items():
+            for finding in findings:
+                self._add_note(name, finding)
+            force_redirect = _annotation(self.objects[name], "force-ssl-redirect")
+            if force_redirect.text.lower() == "true" and not host_draft.has_tls:
+                advice = "set `trusted_proxies` to the TLS-terminating proxy, or redirects loop"
+                self.notes.add(force_redirect.place, f"force-ssl-redirect of {host}", advice)
+
+        for name, finding in host_draft.rejected.items():
+            advice_with_effect = (
+                f"{finding.advice}; so everybody gets 503" if name in host_draft.findings else ""
+            )
+            self._add_note(
+                name,
+                finding._replace(advice=advice_with_effect or finding.advice),
+                is_rejected=True,
+            )
 
     def _add_note(self, name: Name, finding: Finding, *, is_rejected: bool = False) -> None:
+        """Add a note for a finding of the Ingress `name`; fail closed if it is an access rule."""
         node = self.places.get((name, finding.subject), self.objects[name])
-        place = node.place
-        what = finding.quoted
-        instead = finding.advice
+        source_line = node.place
+        setting = finding.quoted
+        advice = finding.advice
         if finding.line:
-            places = [each for each, _ in node.lines()]
-            place = places[min(finding.line, len(places)) - 1]
-            what, _, instead = instead.partition(": ")
+            # The finding is about one line of a snippet, and its advice begins with that directive.
+            snippet_lines = [snippet_line for snippet_line, _ in node.lines()]
+            source_line = snippet_lines[min(finding.line, len(snippet_lines)) - 1]
+            setting, _, advice = advice.partition(": ")
         if finding.is_access_rule:
-            self._close(name, place, what, instead, finding)
+            self._close(name, source_line, setting, advice, finding)
         elif is_rejected:
-            self.notes.add(place, what, ROUTE_LOST + instead)
+            self.notes.add(source_line, setting, ROUTE_LOST + advice)
         else:
-            self.notes.add(place, what, _label_of(finding, node) + instead)
+            self.notes.add(source_line, setting, _label_of(finding, node) + advice)
 
     def _close(
-        self, name: Name, place: SourceLine, what: str, instead: str, guard: Finding | None = None
+        self,
+        name: Name,
+        source_line: SourceLine,
+        setting: str,
+        advice: str,
+        access_rule: Finding | None = None,
     ) -> None:
-        """Close the routes of an object, or all routes of its hosts if the rule covers them."""
+        """Record an access rule that cannot be converted, so that its requests get refused.
 
-        def places() -> Iterator[Requests]:
+        These are the requests for the routes of the Ingress `name`, or for all routes of its hosts
+        if the rule covers them. `access_rule` is the finding about the rule, if there is one.
+        """
+
+        def affected_requests() -> Iterator[Requests]:
+            """Yield the requests to refuse; this is called once the draft is finished."""
             if _annotation(self.objects[name], "ssl-passthrough").text.lower() == "true":
-                yield from (Requests(e, {}) for e in self.draft.listeners if e.protocol == "tcp")
+                yield from (
+                    Requests(listener, {})
+                    for listener in self.draft.listeners
+                    if listener.protocol == "tcp"
+                )
+
             rows = self._open_rows.get(str(name), [])
             is_canary = _annotation(self.objects[name], "canary").text.lower() == "true"
-            # A canary has no routes of its own, and ingress-nginx ignores its guards.
-            if "server-snippet" in guard.subject if guard else is_canary:
-                hosts = (h for h, parts in self.hosts.items() if any(p.name == name for p in parts))
-                names = {str(part.name) for host in hosts for part in self.hosts[host]}
-                rows = [each for other in sorted(names) for each in self._open_rows.get(other, ())]
+            # A server snippet applies to the whole host. A canary has no routes of its own, and
+            # ingress-nginx ignores the access rules in its annotations.
+            covers_whole_hosts = (
+                "server-snippet" in access_rule.subject if access_rule else is_canary
+            )
+            if covers_whole_hosts:
+                hosts = (
+                    host
+                    for host, parts in self.hosts.items()
+                    if any(part.name == name for part in parts)
+                )
+                ingress_names = {str(part.name) for host in hosts for part in self.hosts[host]}
+                rows = [
+                    route
+                    for other in sorted(ingress_names)
+                    for route in self._open_rows.get(other, ())
+                ]
+
             for listener, row in rows:
-                own = {key: row.options[key] for key in CONDITIONS if key in row.options}
-                for table in json.loads(guard.where) if guard else [{}]:
-                    conditions = with_condition(own, table) if table else own
+                route_conditions = {
+                    key: row.options[key] for key in CONDITIONS if key in row.options
+                }
+                # The rule may concern only requests that meet one of several further conditions.
+                for extra_condition in json.loads(access_rule.where) if access_rule else [{}]:
+                    conditions = (
+                        with_condition(route_conditions, extra_condition)
+                        if extra_condition
+                        else route_conditions
+                    )
                     yield Requests(listener, conditions, row.position)
 
-        self.draft.lost.append(LostRule(place, what, instead, places))
+        self.draft.lost.append(LostRule(source_line, setting, advice, affected_requests))
 
     @cached_property
     def _open_rows(self) -> dict[str, list[tuple[ListenerDraft, Row]]]:
-        """The routes of the finished draft that let clients in, by the name of their object."""
-        found: dict[str, list[tuple[ListenerDraft, Row]]] = {}
+        """The routes of the finished draft that let clients in, by the name of their Ingress."""
+        routes: dict[str, list[tuple[ListenerDraft, Row]]] = {}
         for listener in self.draft.listeners:
             for row in listener.all_routes:
                 if row.options.keys().isdisjoint(("redirect", "refuse")):
-                    found.setdefault(row.title, []).append((listener, row))
-        return found
+                    routes.setdefault(row.title, []).append((listener, row))
+        return routes
 
     # Listeners -------------------------------------------------------------------------------
 
     def _rows(self, hosts: dict[str, list[RouteDraft]]) -> list[Row]:
         """Return all hosts' routes, with a 404 wherever one would fall through to a wider host."""
-        by_name: dict[str, list[RouteDraft]] = {}
-        owners: dict[str, str] = {}
+        routes_by_host: dict[str, list[RouteDraft]] = {}
+        alias_owners: dict[str, str] = {}
         for host, routes in hosts.items():
-            for each in routes:
-                name = each.options.get("host", "")
-                # A route for another name is kept only if no Ingress has that name as its host, and
-                # no earlier host has routes for it.
-                if name == host or (
-                    name not in self.hosts and owners.setdefault(name, host) == host
+            for route in routes:
+                route_host = route.options.get("host", "")
+                # A route for another name, such as an alias, is kept only if no Ingress has that
+                # name as its host, and no earlier host has routes for it.
+                if route_host == host or (
+                    route_host not in self.hosts
+                    and alias_owners.setdefault(route_host, host) == host
                 ):
-                    by_name.setdefault(name, []).append(each)
+                    routes_by_host.setdefault(route_host, []).append(route)
+
         rows = []
-        for name in sorted(by_name, key=lambda name: (not name, "*" in name)):
-            for owner, path, options, _ in by_name[name]:
-                place = self.places.get((owner, f"path {path}"), self.objects[owner]).place
-                rows.append(Row(place, _as_text(options), str(owner)))
-            broader = {"", f"*.{name.partition('.')[2]}"} - {name}
-            if name and by_name.keys() & broader and not any(map(_takes_all, by_name[name])):
+        # Exact hosts come first, then wildcards, then the default host "".
+        for route_host in sorted(routes_by_host, key=lambda name: (not name, "*" in name)):
+            for ingress_name, path, options, _ in routes_by_host[route_host]:
+                source_line = self.places.get(
+                    (ingress_name, f"path {path}"), self.objects[ingress_name]
+                ).place
+                rows.append(Row(source_line, _as_text(options), str(ingress_name)))
+            wider_hosts = {"", f"*.{route_host.partition('.')[2]}"} - {route_host}
+            if (
+                route_host
+                and routes_by_host.keys() & wider_hosts
+                and not any(map(_takes_all, routes_by_host[route_host]))
+            ):
                 rows.append(
-                    Row(rows[-1].place, {"host": name, "refuse": NOT_FOUND}, rows[-1].title)
+                    Row(rows[-1].place, {"host": route_host, "refuse": NOT_FOUND}, rows[-1].title)
                 )
         return rows
 
     def _add_https(
-        self, place: SourceLine, hosts: dict[str, list[RouteDraft]], headers: Options
+        self, source_line: SourceLine, hosts: dict[str, list[RouteDraft]], headers: Options
     ) -> None:
+        """Add the HTTPS listener, with the routes of `hosts` and the Secrets' certificates."""
         bind = Address("0.0.0.0", HTTPS)
         title = "port 443 of the Ingress"
-        listener = self.draft.add_listener(place, "https", bind, title, headers=headers)
+        listener = self.draft.add_listener(source_line, "https", bind, title, headers=headers)
         listener.options |= {"first_route_wins": True, "http2": True}
         listener.routes = self._rows(hosts)
-        for folder, there in self.certificates.items():
+        for folder, secret_line in self.certificates.items():
             files = str(folder / "tls.crt"), str(folder / "tls.key")
-            listener.add_certificate(there, *files, "mount the Secret in this folder")
+            listener.add_certificate(secret_line, *files, "mount the Secret in this folder")
         if not self.certificates:
-            listener.waits_for = "a certificate"
+            listener.waits_for = "a certificate"  # The listener is then written as a comment.
             listener.options["tls"] = {"cert": "tls/cert.pem", "key": "tls/key.pem"}
             self.notes.add(
-                place, "TLS without a Secret", ROUTE_LOST + "set `cert` and `key` of the listener"
+                source_line,
+                "TLS without a Secret",
+                ROUTE_LOST + "set `cert` and `key` of the listener",
             )
 
     def _add_client_checks(self, drafts: Sequence[HostDraft]) -> None:
-        """Give each host of the listener with TLS the CAs that its objects name."""
+        """Set the HTTPS listener's options for client certificates, for each host that has any."""
         hosts: list[Options] = []
         tls: Options = {}
-        taken: set[str] = set()
-        for made in drafts:
-            names = {each.options.get("host", "") for each in made.secure} - taken
-            taken |= names
-            if "" in names:
-                tls |= made.client_check or {}
+        seen_names: set[str] = set()
+        for host_draft in drafts:
+            names = {route.options.get("host", "") for route in host_draft.secure} - seen_names
+            seen_names |= names
+            if "" in names:  # The options of the default host become those of the listener.
+                tls |= host_draft.client_check or {}
             elif names:
-                hosts.append({"names": sorted(names), **(made.client_check or {})})
-        if hosts := [each for each in hosts if tls or "client_ca" in each]:
+                hosts.append({"names": sorted(names), **(host_draft.client_check or {})})
+
+        # A host without a CA needs an entry only to be exempt from the listener's own options.
+        if hosts := [host for host in hosts if tls or "client_ca" in host]:
             tls["hosts"] = hosts
-        if tls:
+        if tls:  # The HTTPS listener has just been added, so it is the last one.
             self.draft.listeners[-1].options.setdefault("tls", {}).update(tls)
 
-    def _add_passthrough(self, place: SourceLine, port: int) -> None:
-        """Add a listener for all hosts whose backends terminate TLS."""
+    def _add_passthrough(self, source_line: SourceLine, port: int) -> None:
+        """Add a TCP listener that routes by SNI, for the hosts whose backends terminate TLS."""
         if not self.passed:
             return
         if port != HTTPS:
-            instead = f"get their own listener at port {port}, which needs a Service of its own"
-            self.notes.add(place, "hosts with ssl-passthrough", instead)
+            advice = f"get their own listener at port {port}, which needs a Service of its own"
+            self.notes.add(source_line, "hosts with ssl-passthrough", advice)
         bind = Address("0.0.0.0", port)
         title = "ssl-passthrough of the Ingress"
-        listener = self.draft.add_listener(place, "tls", bind, title, protocol="tcp")
+        listener = self.draft.add_listener(source_line, "tls", bind, title, protocol="tcp")
         listener.options["sni"] = [
             {"names": [host], "pool": pool} for host, pool in self.passed.items() if host
         ]
@@ -559,14 +704,19 @@ class _Reader:
 
 
 def _takes_all(route: RouteDraft) -> bool:
+    """Return whether a route handles every request for its host."""
     return route.options.keys().isdisjoint((*FURTHER_CONDITIONS, "path", "redirect"))
 
 
 def _as_text(options: Options) -> Options:
-    """Return a copy of a route's options that a draft may change, with networks as text."""
+    """Return a copy of a route's options in the form that a draft uses, and may change."""
     copy = dict(options)
     for option in copy.keys() & {"from", "not_from"}:
-        copy[option] = [re.sub(r"(\.\d+)/32$|/128$", r"\1", str(each)) for each in copy[option]]
-    if removed := copy.get("headers", {}).get("remove_request"):  # Drafts have them as a table.
+        # Networks become text, and a single address loses its `/32` or `/128`.
+        copy[option] = [
+            re.sub(r"(\.\d+)/32$|/128$", r"\1", str(network)) for network in copy[option]
+        ]
+    # A draft keeps the headers to remove as the keys of a dict, and not in a list.
+    if removed := copy.get("headers", {}).get("remove_request"):
         copy["headers"] = {**copy["headers"], "remove_request": dict.fromkeys(removed, "")}
     return copy

@@ -1,7 +1,8 @@
-"""Reads YAML and JSON with the line of each value, for objects of Kubernetes.
+"""Reads Kubernetes objects in YAML or JSON, and keeps the line number of each value.
 
-PyYAML reads both. Nodes do not depend on it, so people who import Ingress objects are told to
-install it. Scalars remain text, because the annotations of Kubernetes are strings anyway.
+PyYAML reads both formats. It is not a dependency of meshlb, so people who import Ingress objects
+are told to install it. Scalars remain text, because the annotations of Kubernetes are strings
+anyway.
 """
 
 from collections.abc import Iterator
@@ -16,11 +17,14 @@ MERGES_MAX: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class YamlNode:
-    """A value; a missing one is a node without a value."""
+    """A YAML value, and the line at which it stands.
+
+    A missing or null value is a node too, which is false. So lookups can be chained without checks.
+    """
 
     place: SourceLine
     value: Any = None
-    """A node of PyYAML, or None."""
+    """PyYAML's node, or None if the value is missing."""
 
     def __bool__(self) -> bool:
         return self.value is not None and not self.value.tag.endswith(":null")
@@ -31,24 +35,28 @@ class YamlNode:
         return str(self.value.value) if self and self.value.id == "scalar" else ""
 
     def __getitem__(self, key: str) -> "YamlNode":
-        """Return the value of a key; if there are two, the last one."""
-        found = YamlNode(self.place)
+        """Return the value of `key`; if the key occurs twice, the last one."""
+        node = YamlNode(self.place)
         for name, value in self.items():
             if name == key:
-                found = value
-        return found
+                node = value
+        return node
 
     def at(self, *keys: str) -> "YamlNode":
         """Return the value at a path of keys."""
-        found = self
+        node = self
         for key in keys:
-            found = found[key]
-        return found
+            node = node[key]
+        return node
 
     def items(self, depth: int = 0) -> Iterator[tuple[str, "YamlNode"]]:
-        """Yield the keys and values of a mapping; each value has the line of its key."""
+        """Yield the keys and values of a mapping; each value has the line of its key.
+
+        `depth` is the number of `<<` merges that have led to this mapping.
+        """
         if not self or self.value.id != "mapping" or depth > MERGES_MAX:
             return
+        # Merged keys come first, so that the mapping's own keys override them.
         for key, value in self.value.value:
             if key.tag.endswith(":merge"):
                 yield from YamlNode(self.place, value).items(depth + 1)
@@ -63,10 +71,13 @@ class YamlNode:
                 yield YamlNode(self._line(value), value)
 
     def lines(self) -> Iterator[tuple[SourceLine, str]]:
-        """Yield (source line, text) for each line; only `|` and `>` blocks get distinct numbers."""
-        is_indented = bool(self) and self.value.id == "scalar" and self.value.style in ("|", ">")
+        """Yield (source line, text) for each line of a scalar.
+
+        The lines of a `|` or `>` block get their own numbers; all others get that of this node.
+        """
+        is_block = bool(self) and self.value.id == "scalar" and self.value.style in ("|", ">")
         for number, line in enumerate(self.text.splitlines(), self.place.line + 1):
-            yield SourceLine(self.place.file, number if is_indented else self.place.line), line
+            yield SourceLine(self.place.file, number if is_block else self.place.line), line
 
     def _line(self, node: Any) -> SourceLine:
         return SourceLine(self.place.file, node.start_mark.line + 1)

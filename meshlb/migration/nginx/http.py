@@ -1,19 +1,23 @@
 """An adapter to `foreign_config.nginx.http`, for running nodes of releases up to 0.3.1.
 
-Such a node imports this module at its first nginx snippet, possibly after a newer release was
-installed. It has its own `Draft`, and catches only the errors of its own `migration.source`.
+Such a node imports this module when it first meets an nginx snippet in an Ingress. By then a newer
+release may have been installed, so the new reader has to work with the old modules that the node
+has already loaded. The node has its own `Draft` class, and catches only the exceptions of its own
+`migration.source`.
 """
 
 import importlib
 import sys
 from typing import Any
 
-if "meshlb.migration.draft" in sys.modules:
+if "meshlb.migration.draft" in sys.modules:  # Only those releases have this module.
     sys.modules["meshlb.foreign_config.source"] = sys.modules["meshlb.migration.source"]
-    for name in ("CONDITIONS", "FURTHER_CONDITIONS", "TARGETS"):  # Only `finish` needs them.
+    # Add the names that the new reader imports, and the old schema lacks. The first three can be
+    # empty, because only `Draft.finish` needs them.
+    for name in ("CONDITIONS", "FURTHER_CONDITIONS", "TARGETS"):
         vars(sys.modules["meshlb.config.schema.route"]).setdefault(name, ())
     vars(sys.modules["meshlb.config.schema.tls"]).setdefault("VERIFY_DEPTH_MAX", 100)
-    # The node writes only rows of its own class.
+    # The node can only write out instances of its own `Row` class, so make the reader use that.
     row = sys.modules["meshlb.migration.draft"].Row
     vars(importlib.import_module("meshlb.foreign_config.draft"))["Row"] = row
 
@@ -23,12 +27,17 @@ from meshlb.foreign_config.source import SourceLine
 
 
 def read(text: str, start: SourceLine, draft: Any) -> None:
-    """Fill the node's draft; a lost access rule becomes a warning, which rejects its Ingress."""
-    own = Draft(listeners=draft.listeners, pools=draft.pools, is_part=True)
-    http.read(text, start, own)
-    for place, note, exposes in own.notes.each():
-        what, _, instead = note.partition(": ")
-        draft.notes.add(place, what, instead, exposes=exposes)
-    for rule in own.lost:
+    """Fill the old node's `draft` from the nginx snippet `text`.
+
+    An access rule that cannot be converted becomes a note with `exposes`, for which the node
+    rejects the snippet's Ingress.
+    """
+    new_draft = Draft(listeners=draft.listeners, pools=draft.pools, is_part=True)
+    http.read(text, start, new_draft)
+    for source_line, note, exposes in new_draft.notes.each():
+        directive, _, advice = note.partition(": ")
+        draft.notes.add(source_line, directive, advice, exposes=exposes)
+    for rule in new_draft.lost:
+        # A rule that is merely unknown, or that applies nowhere, exposes nothing.
         exposes = any(rule.places()) and not rule.is_doubt
         draft.notes.add(rule.place, rule.what, rule.instead, exposes=exposes)

@@ -1,1 +1,1 @@
-"""Sends the starts and ends of findings to operators."""
+"""Notifies operators by webhook or mail when a finding (a detected problem) starts or ends."""

@@ -15,21 +15,28 @@ from meshlb.monitoring.messages.webhook_messages import Message, joined
 from meshlb.views import iso_time
 
 DISCORD_BYTES_MAX: Final = 2_000
-"""Discord refuses more characters than this."""
+"""The longest text for Discord, which refuses more characters than this."""
 
 BUNDLE_BYTES_MAX: Final = {"discord": DISCORD_BYTES_MAX} | dict.fromkeys(
     ("google_chat", "slack", "teams"), 3_500
 )
-"""The longest text of several findings in each chat; Slack splits one beyond 4,000 characters."""
+"""The longest text that combines several messages, by chat format.
+
+Slack splits a message that has more than 4,000 characters.
+"""
 
 _SUPPRESS_EMBEDS: Final = 4
+"""Discord's message flag that turns off previews of links."""
 
 _CODE: Final = r"`[^`\n]+`"
 _MARKUP: Final = r"[*~`\\]|\b_|_\b|\]\(|^#"
 
 
 def fitting(format_name: str, messages: Sequence[Message]) -> int:
-    """Return how many of `messages` fit into one post; only chat formats take several."""
+    """Return how many of `messages`, from the first, fit into one post.
+
+    The first always does. Only chat formats take more than one.
+    """
     for count in range(1, len(messages)):
         text = _escaped(joined(messages[: count + 1]).text)
         if len(text.encode()) > BUNDLE_BYTES_MAX.get(format_name, 0):
@@ -38,27 +45,36 @@ def fitting(format_name: str, messages: Sequence[Message]) -> int:
 
 
 def body_of(format_name: str, message: Message, replaced: Message | None = None) -> object:
-    """Return the body of a post; `replaced` is the finding's previous start message, if any."""
+    """Return the JSON body of a post.
+
+    `replaced` is the previous start message of the same finding, if any. Only Alertmanager needs
+    it.
+    """
     if format_name == "alertmanager":
         return _changed_alerts(message, replaced)
     return _BODIES[format_name](message)
 
 
 def firing_alerts(messages: Sequence[Message]) -> list[dict[str, Any]]:
-    """Return alerts for Alertmanager. They have no times, so that no wrong clock hides them."""
-    return [_alert(each) for each in messages]
+    """Return alerts for Alertmanager. They have no times, so a wrong clock cannot hide them."""
+    return [_alert(message) for message in messages]
 
 
 def _changed_alerts(message: Message, replaced: Message | None) -> list[dict[str, Any]]:
-    """Return the alerts that start and end; Alertmanager tells them apart by all their labels."""
-    new = _alert(message)
-    old = _alert(replaced or message) | {"endsAt": iso_time(time.time())}
+    """Return the alerts that `message` fires and resolves at Alertmanager.
+
+    Alertmanager identifies an alert by all its labels. So if the severity has changed, the alert
+    with the old labels has to be resolved.
+    """
+    firing = _alert(message)
+    resolved = _alert(replaced or message) | {"endsAt": iso_time(time.time())}
     if message.event == "end":
-        return [old]
-    return [new] if new["labels"] == old["labels"] else [new, old]
+        return [resolved]
+    return [firing] if firing["labels"] == resolved["labels"] else [firing, resolved]
 
 
 def _alert(message: Message) -> dict[str, Any]:
+    # A test message or a heartbeat has no finding, and keeps these labels.
     labels = {"alertname": f"Meshlb{message.event.capitalize()}", "severity": "none"}
     if finding := message.finding:
         labels = {
@@ -75,6 +91,7 @@ def _alert(message: Message) -> dict[str, Any]:
 
 
 def _meshlb(message: Message) -> dict[str, Any]:
+    """Return meshlb's own format: the `text` that Slack gets, with fields for programs."""
     body = {"event": message.event, "id": message.id, "message_id": message.message_id}
     finding = {"finding": message.finding} if message.finding else {}
     return {**body, **_slack(message), **finding, **message.source._asdict()}
@@ -117,7 +134,7 @@ def _escaped(text: str) -> str:
 
 
 def _quoted(text: str) -> str:
-    """Turn words with markup into code, as Slack and Google Chat have no escape character."""
+    """Put words with markup into backticks, as Slack and Google Chat have no escape character."""
 
     def quote(word: re.Match[str]) -> str:
         has_markup = "``" in word[0] or re.search(_MARKUP, re.sub(_CODE, " ", word[0]))
@@ -127,7 +144,7 @@ def _quoted(text: str) -> str:
 
 
 def _without_mentions(text: str) -> str:
-    """Defuse @all, <!channel>, <users/all> and <at>."""
+    """Defuse @all, <!channel>, <users/all> and <at>, with a zero-width space and look-alikes."""
     return text.replace("@", "@\u200b").replace("<", "‹").replace(">", "›")
 
 

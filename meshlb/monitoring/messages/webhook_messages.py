@@ -1,4 +1,8 @@
-"""Writes the text of webhook messages, which `formats` then wraps for each receiver."""
+"""Writes the text of webhook messages, which `formats` then wraps for each receiver.
+
+A finding is a problem that monitoring has detected. A `Notice` of its start or end is what nodes
+queue and exchange, and a `Message` is that notice in words.
+"""
 
 import json
 import secrets
@@ -12,13 +16,14 @@ from meshlb.text.terminal import legible
 
 TEXT_BYTES_MAX: Final = 600
 NODES_MAX: Final = 16
-"""The limits of a posted finding, so that it fits one payload between nodes."""
+"""The limits on a notice's texts and node names, so that it fits one message between nodes."""
 
 _TRENDS: Final = {1: "This has got worse", -1: "This has got better, but has not ended"}
+"""The sentences for a finding that has changed since its last notice, by `Course.trend`."""
 
 
 class Source(NamedTuple):
-    """The sender of a message."""
+    """The node that sends a message, and its cluster; that is None for a standalone node."""
 
     cluster: str | None
     node: str
@@ -30,13 +35,15 @@ class Source(NamedTuple):
 
 
 class Message(NamedTuple):
-    """A message before it gets the format of its receiver."""
+    """A message before it is put into the format of its receiver."""
 
     event: str
+    """What has happened: "start" or "end" of a finding, "test" or "heartbeat"."""
     id: str
+    """The id of the finding, which all its messages share; without a finding, the `event`."""
     message_id: str
     text: str
-    """Plain lines, of which the first can stand alone."""
+    """Lines of plain text, of which the first can stand alone as a headline."""
     source: Source
     finding: dict[str, Any] | None = None
 
@@ -49,44 +56,52 @@ def start_of(finding: Finding) -> Notice:
         "severity": finding.severity,
         "text": _clipped(finding.text),
         "detail": _clipped(finding.detail),
-        "about": {what: _clipped(name) for what, name in finding.about.items()},
+        "about": {label: _clipped(name) for label, name in finding.about.items()},
         "causes": list(map(_clipped, finding.causes)),
         "since": finding.since,
+        # The extent grows when a finding gets worse, for example with more failing backends.
         "course": Course(extent=max(1, finding.extent)),
     }
     content = json.dumps(fields, ensure_ascii=False)
-    return Notice(finding.id, True, finding.severity == ERROR, nodes, content)
+    is_start = True
+    is_error = finding.severity == ERROR
+    return Notice(finding.id, is_start, is_error, nodes, content)
 
 
 def message_of(notice: Notice, source: Source) -> Message:
     """Return the message for a notice."""
     finding = json.loads(notice.finding) | {"nodes": notice.nodes}
+    # The course says how the finding has developed. It goes into the text, not into the fields.
     course = notice.course
     finding.pop("course", None)
+
     lines = [f"[{source.name}] Ended: {finding['text']}"]
     if notice.is_start:
         lines = [
             f"[{source.name}] {finding['severity'].capitalize()}: {finding['text']}",
             _TRENDS.get(course.trend, ""),
             finding["detail"],
-            *(f"Cause: {each}" for each in finding["causes"]),
+            *(f"Cause: {cause}" for cause in finding["causes"]),
             f"Seen at {some(notice.nodes)}",
         ]
-        if minutes := round(course.hold_s / 60):
+        if minutes := round(course.hold_s / 60):  # A flapping finding has a hold-down time.
             lines.append(f"It has come back, so it ends only after {minutes} quiet minutes")
+
     event = "start" if notice.is_start else "end"
     text = "\n".join(filter(None, lines))
     return Message(event, notice.id, f"{notice.id}-{notice.serial}", text, source, finding)
 
 
 def joined(messages: Sequence[Message]) -> Message:
-    """Return one message for people with the texts of all, errors first."""
-    first, *others = sorted(messages, key=lambda it: (it.finding or {}).get("severity") != ERROR)
+    """Combine `messages` into one for a chat or a mail, with the errors first."""
+    first, *others = sorted(
+        messages, key=lambda message: (message.finding or {}).get("severity") != ERROR
+    )
     if not others:
         return first
-    headline, newline, rest = first.text.partition("\n")
-    text = f"{headline} (and {len(others)} more){newline}{rest}"
-    return first._replace(text="\n\n".join([text, *(each.text for each in others)]))
+    headline, newline, details = first.text.partition("\n")
+    text = f"{headline} (and {len(others)} more){newline}{details}"
+    return first._replace(text="\n\n".join([text, *(other.text for other in others)]))
 
 
 def sign_of_life(event: str, source: Source) -> Message:
@@ -96,4 +111,5 @@ def sign_of_life(event: str, source: Source) -> Message:
 
 
 def _clipped(text: str) -> str:
+    """Return `text` made printable, and cut to `TEXT_BYTES_MAX` without splitting a character."""
     return legible(text).encode(errors="replace")[:TEXT_BYTES_MAX].decode(errors="ignore")

@@ -1,1 +1,1 @@
-"""The metrics of a node."""
+"""The Prometheus metrics of a node."""

@@ -1,4 +1,8 @@
-"""Formats the numbers from `metrics` for Prometheus, in parts, so that clients are not held up."""
+"""Formats a node's metrics as the text that Prometheus scrapes.
+
+A scrape runs on the same event loop as the proxy. So the text is built in batches, between which
+clients are served.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -26,13 +30,13 @@ from meshlb.counters import BUCKETS_S, Histogram
 from meshlb.records import dataclass
 
 SERIES_PER_TURN: Final = 500
-"""How many series are formatted before clients get their turn; that takes a few milliseconds."""
+"""How many series are formatted before other tasks may run; that takes a few milliseconds."""
 
 Series = Iterable[tuple[tuple[str, ...], float | Histogram]]
 """Pairs of label values and a number or histogram, such as `(("app", "web1"), 3)`."""
 
 Numbers = float | Mapping[str, float] | Series
-"""A single number; or one for each value of the only label; or series with several labels."""
+"""A metric's values: one number, a mapping from the values of its only label, or `Series`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,55 +44,60 @@ class MetricFamily:
     """The definition of a metric: its name, type, help text and labels."""
 
     kind: Literal["counter", "gauge", "histogram"]
-    """A counter only grows, and `_total` is added to its name when it is scraped."""
+    """The metric's type. A counter only grows, and `_total` is added to its name in a scrape."""
     name: str
     help: str
     labels: tuple[str, ...] = ()
 
     def metrics(self, series: Series) -> Iterator[Metric]:
-        """Yield the family with these series, in parts of at most `SERIES_PER_TURN`."""
-        at_a_time = SERIES_PER_TURN
+        """Yield `Metric`s that each have at most `SERIES_PER_TURN` of these series.
+
+        Without any series, one empty `Metric` is yielded, so that HELP and TYPE are still shown.
+        """
+        batch_size = SERIES_PER_TURN
         if self.kind == "histogram":
-            at_a_time //= len(BUCKETS_S) + len(("sum", "count"))
-        left = iter(series)
-        part = list(islice(left, at_a_time))
+            # A histogram is exported as one series for each bucket, and two more.
+            batch_size //= len(BUCKETS_S) + len(("sum", "count"))
+        remaining = iter(series)
+        batch = list(islice(remaining, batch_size))
         while True:
-            yield self._metric(part)
-            if not (part := list(islice(left, at_a_time))):
+            yield self._metric(batch)
+            if not (batch := list(islice(remaining, batch_size))):
                 return
 
     def _metric(self, series: Series) -> Metric:
         if self.kind == "histogram":
             histogram = HistogramMetricFamily(self.name, self.help, labels=self.labels)
-            for values, times in series:
-                assert isinstance(times, Histogram)
-                buckets = list(zip(map(floatToGoString, BUCKETS_S), times.counts, strict=True))
-                histogram.add_metric(values, buckets, sum_value=times.sum_us / 1e6)
+            for label_values, durations in series:
+                assert isinstance(durations, Histogram)
+                buckets = list(zip(map(floatToGoString, BUCKETS_S), durations.counts, strict=True))
+                histogram.add_metric(label_values, buckets, sum_value=durations.sum_us / 1e6)
             return histogram
-        make = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
-        metric = make(self.name, self.help, labels=self.labels)
-        for values, number in series:
+        metric_class = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
+        metric = metric_class(self.name, self.help, labels=self.labels)
+        for label_values, number in series:
             assert not isinstance(number, Histogram)
-            metric.add_metric(values, number)
+            metric.add_metric(label_values, number)
         return metric
 
 
-def _series(numbers: Numbers) -> Series:
-    if isinstance(numbers, int | float):
-        return [((), numbers)]
-    if isinstance(numbers, Mapping):
-        return [((value,), number) for value, number in numbers.items()]
-    return numbers
+def _series(values: Numbers) -> Series:
+    if isinstance(values, int | float):
+        return [((), values)]
+    if isinstance(values, Mapping):
+        return [((label_value,), number) for label_value, number in values.items()]
+    return values
 
 
-def collect(families: Iterable[MetricFamily], numbers: Mapping[str, Numbers]) -> Iterator[Metric]:
-    """Yield all families, with the numbers that they have at this moment, by name."""
-    for family, series in [(family, _series(numbers[family.name])) for family in families]:
+def collect(families: Iterable[MetricFamily], values: Mapping[str, Numbers]) -> Iterator[Metric]:
+    """Yield the metrics of all `families` in batches; `values` has their values by name."""
+    # The list converts the values of all families first, as they may change between batches.
+    for family, series in [(family, _series(values[family.name])) for family in families]:
         yield from family.metrics(series)
 
 
 class _Metrics(Collector):
-    """Metrics that are built for each scrape."""
+    """A collector that calls a function for its metrics at each scrape."""
 
     def __init__(self, make: Callable[[], Iterable[Metric]]) -> None:
         self._make = make
@@ -98,15 +107,16 @@ class _Metrics(Collector):
 
 
 async def exposition(registry: CollectorRegistry) -> bytes:
-    """Return the text for Prometheus; clients get their turn between two parts of it."""
+    """Return the text for Prometheus, and let other tasks run after each batch of series."""
     parts: list[bytes] = []
-    name = ""
-    for family in registry.collect():
-        part = generate_latest(_Metrics(partial(iter, (family,))))
-        if family.name == name:
-            _, _, part = part.split(b"\n", 2)  # HELP and TYPE are already above the first part.
+    previous_name = ""
+    for batch in registry.collect():
+        # `generate_latest` formats a whole collector, so give it one that has only this batch.
+        part = generate_latest(_Metrics(partial(iter, (batch,))))
+        if batch.name == previous_name:
+            _, _, part = part.split(b"\n", 2)  # The family's first batch had HELP and TYPE.
         parts.append(part)
-        name = family.name
+        previous_name = batch.name
         await trio.lowlevel.checkpoint()
     return b"".join(parts)
 

@@ -1,6 +1,9 @@
 """Every metric of a node: its name, its labels, its help text, and the source of its value.
 
-`make reference` lists them for operators in docs/monitoring/metrics.md.
+`LIST` defines the metrics, and `make reference` lists them for operators in
+docs/monitoring/metrics.md. The functions below return their current values by name. Each is a plain
+number, a mapping from the values of the metric's only label, or pairs of a tuple of label values
+and a number.
 """
 
 import re
@@ -255,7 +258,7 @@ counter meshlb_handshakes_refused{reason}: Failed handshakes between members, in
 counter meshlb_refused_by_peers{reason}: Handshakes in which another member refused this node, by
   reason.
 """
-"""The type, name, labels and help text of each metric."""
+"""Each metric as `TYPE NAME{LABELS}: HELP`; indented lines continue the help text."""
 
 _ROW: Final = re.compile(
     r"^(counter|gauge|histogram) (\w+)(?:\{(.+)\})?: (.+(?:\n  .+)*)", re.MULTILINE
@@ -271,7 +274,7 @@ STATUS_CLASSES: Final = range(1, 6)
 
 
 def current_metrics(
-    own: StatusSources,
+    sources: StatusSources,
     cluster_findings: ClusterFindings,
     rebalancer: rebalancing.Rebalancer,
     lost_clients: LostClients,
@@ -279,61 +282,72 @@ def current_metrics(
     """Return all metrics with their current values."""
     return collect(
         FAMILIES,
-        _numbers(own, cluster_findings)
-        | _of_program(own, rebalancer)
-        | _of_addresses(own, lost_clients),
+        _numbers(sources, cluster_findings)
+        | _of_program(sources, rebalancer)
+        | _of_addresses(sources, lost_clients),
     )
 
 
-def _numbers(own: StatusSources, cluster_findings: ClusterFindings) -> dict[str, Numbers]:
-    counted = own.serving.counters()
+def _numbers(sources: StatusSources, cluster_findings: ClusterFindings) -> dict[str, Numbers]:
+    """Return the metrics of findings, traffic, backends, stored data and the cluster."""
+    counters = sources.serving.counters()
     return {
         "meshlb_finding": [
             (
                 (
-                    it.kind,
-                    it.severity,
-                    it.id,
-                    legible(it.text),
-                    "true" if it.is_muted else "false",
+                    finding.kind,
+                    finding.severity,
+                    finding.id,
+                    legible(finding.text),
+                    "true" if finding.is_muted else "false",
                 ),
                 1,
             )
-            for it in cluster_findings.current(names_this_node=True)
+            for finding in cluster_findings.current(names_this_node=True)
         ],
-        **_of_workers(own.serving),
-        "meshlb_limit_reached": [((each.limit, each.where), 1) for each in own.limits.view()],
+        **_of_workers(sources.serving),
+        "meshlb_limit_reached": [
+            ((limit.limit, limit.where), 1) for limit in sources.limits.view()
+        ],
         "meshlb_outcomes": [
-            ((name, row.route, row.pool, row.backend, row.reason, reason.blame.value), row.clients)
-            for name, row in client_outcomes(own.ports, counted.proxy, own.ports.earlier_outcomes)
+            (
+                (listener_name, row.route, row.pool, row.backend, row.reason, reason.blame.value),
+                row.clients,
+            )
+            for listener_name, row in client_outcomes(
+                sources.ports, counters.proxy, sources.ports.earlier_outcomes
+            )
             if (reason := Reason.find(row.reason)) is not None
         ],
-        "meshlb_accepted": {name: each.accepted for name, each in counted.proxy.listeners.items()}
-        | ({REDIS_PORT: own.ports.redis.accepted} if own.ports.redis.ports else {}),
+        "meshlb_accepted": {
+            name: listener.accepted for name, listener in counters.proxy.listeners.items()
+        }
+        | ({REDIS_PORT: sources.ports.redis.accepted} if sources.ports.redis.ports else {}),
         "meshlb_tunnel_bytes": [
             ((name, pool, backend, direction), count)
-            for name, listener in counted.proxy.listeners.items()
+            for name, listener in counters.proxy.listeners.items()
             for key, count in listener.tunnel_bytes.items()
             for direction, pool, backend in [key.split("/")]
         ],
-        **_of_requests(counted.proxy),
-        **_of_listeners(counted.proxy),
-        **_of_overload_queue(counted.proxy),
-        **_of_certificates(own.config),
-        **_of_backends(own.serving, counted),
-        **_of_values(None if own.ports.values is None else own.ports.values.shared),
-        **_of_pins(own, counted.proxy),
-        **_of_members(own.mesh, sync_views(own.mesh)),
+        **_of_requests(counters.proxy),
+        **_of_listeners(counters.proxy),
+        **_of_overload_queue(counters.proxy),
+        **_of_certificates(sources.config),
+        **_of_backends(sources.serving, counters),
+        **_of_values(None if sources.ports.values is None else sources.ports.values.shared),
+        **_of_pins(sources, counters.proxy),
+        **_of_members(sources.mesh, sync_views(sources.mesh)),
         "meshlb_connections_rebalanced": {
-            **{kind: counted.proxy.tunnels_rebalanced[kind] for kind in ("tcp", "forward")},
-            "redis": own.ports.redis.rebalanced,
+            **{kind: counters.proxy.tunnels_rebalanced[kind] for kind in ("tcp", "forward")},
+            "redis": sources.ports.redis.rebalanced,
         },
     }
 
 
-def _of_program(own: StatusSources, rebalancer: rebalancing.Rebalancer) -> dict[str, Numbers]:
+def _of_program(sources: StatusSources, rebalancer: rebalancing.Rebalancer) -> dict[str, Numbers]:
+    """Return the metrics of reloads, upgrades, rebalances, the event loop and workers."""
     rebalance = rebalancer.progress
-    config = own.config
+    config = sources.config
     return {
         "meshlb_build_info": {__version__: 1},
         "meshlb_reloads": {"done": config.reloader.succeeded, "failed": config.reloader.failed},
@@ -342,47 +356,61 @@ def _of_program(own: StatusSources, rebalancer: rebalancing.Rebalancer) -> dict[
         "meshlb_kubernetes_current": not config.kubernetes.fault,
         "meshlb_gateway_objects_rejected": config.kubernetes.gateway_rejected_count,
         "meshlb_ingresses_rejected": config.kubernetes.rejected_count,
-        "meshlb_upgrade_successful": own.upgrader.failed_at is None,
+        "meshlb_upgrade_successful": sources.upgrader.failed_at is None,
         "meshlb_rebalance_state": {
             state: rebalance is not None and rebalance.state == state
             for state in rebalancing.STATES
         },
-        "meshlb_loop_lag_seconds": max(lag.latest_s for lag in own.serving.loop_lags),
-        "meshlb_loop_lag_max_seconds": max(lag.largest_s for lag in own.serving.loop_lags),
-        "meshlb_workers": sum(worker.accepting for worker in own.serving.workers),
-        "meshlb_worker_restarts": sum(worker.restarts for worker in own.serving.workers),
+        "meshlb_loop_lag_seconds": max(lag.latest_s for lag in sources.serving.loop_lags),
+        "meshlb_loop_lag_max_seconds": max(lag.largest_s for lag in sources.serving.loop_lags),
+        "meshlb_workers": sum(worker.accepting for worker in sources.serving.workers),
+        "meshlb_worker_restarts": sum(worker.restarts for worker in sources.serving.workers),
     }
 
 
 def _of_workers(serving: Serving) -> dict[str, Numbers]:
-    found = {str(each.number): process_usage(each.pid) for each in serving.workers if each.pid}
+    usage_by_worker = {
+        str(worker.number): process_usage(worker.pid) for worker in serving.workers if worker.pid
+    }
     return {
-        f"meshlb_worker_{name}": {worker: of[name] for worker, of in found.items() if name in of}
+        f"meshlb_worker_{name}": {
+            number: usage[name] for number, usage in usage_by_worker.items() if name in usage
+        }
         for name in ("process_cpu_seconds", "process_resident_memory_bytes")
     }
 
 
 def _of_requests(proxy: ProxyCounters) -> dict[str, Numbers]:
-    """Return the HTTP metrics; a node's own responses have no backend, and perhaps no pool."""
+    """Return the HTTP metrics, by listener, pool and backend.
+
+    For responses that the node has made itself, the backend is empty, and perhaps the pool too.
+    """
     requests = [
-        ((listener, pool, backend), counted)
-        for listener, of_listener in proxy.listeners.items()
-        for name, counted in of_listener.requests.items()
-        for pool, _, backend in [name.partition("/")]
+        ((listener_name, pool, backend), counters)
+        for listener_name, listener in proxy.listeners.items()
+        for key, counters in listener.requests.items()
+        for pool, _, backend in [key.partition("/")]
     ]
     return {
         "meshlb_http_requests": [
-            ((*names, f"{status}xx"), counted.answered[status])
-            for names, counted in requests
+            ((*labels, f"{status}xx"), counters.answered[status])
+            for labels, counters in requests
             for status in STATUS_CLASSES
         ],
-        "meshlb_http_first_byte_seconds": [(names, each.first_byte) for names, each in requests],
-        "meshlb_http_duration_seconds": [(names, each.duration) for names, each in requests],
-        "meshlb_http_retries": [(names, each.retries) for names, each in requests],
+        "meshlb_http_first_byte_seconds": [
+            (labels, counters.first_byte) for labels, counters in requests
+        ],
+        "meshlb_http_duration_seconds": [
+            (labels, counters.duration) for labels, counters in requests
+        ],
+        "meshlb_http_retries": [(labels, counters.retries) for labels, counters in requests],
         "meshlb_http_bytes": [
-            ((*names, direction), count)
-            for names, each in requests
-            for direction, count in (("upstream", each.up_bytes), ("downstream", each.down_bytes))
+            ((*labels, direction), count)
+            for labels, counters in requests
+            for direction, count in (
+                ("upstream", counters.up_bytes),
+                ("downstream", counters.down_bytes),
+            )
         ],
     }
 
@@ -391,50 +419,52 @@ def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
     listeners = proxy.listeners
     return {
         "meshlb_requests": [
-            ((name, f"{status}xx"), each.answered[status])
-            for name, each in listeners.items()
+            ((name, f"{status}xx"), stats.answered[status])
+            for name, stats in listeners.items()
             for status in STATUS_CLASSES
         ],
-        "meshlb_malformed_requests": sum(each.malformed for each in listeners.values()),
-        "meshlb_requests_unrouted": {name: each.unrouted for name, each in listeners.items()},
+        "meshlb_malformed_requests": sum(stats.malformed for stats in listeners.values()),
+        "meshlb_requests_unrouted": {name: stats.unrouted for name, stats in listeners.items()},
         "meshlb_requests_beyond_limits": [
-            ((name, route, why), count)
-            for name, each in listeners.items()
-            for what, count in each.beyond_limits.items()
-            for why, _, route in [what.partition(" ")]
+            ((name, route, limit), count)
+            for name, stats in listeners.items()
+            for key, count in stats.beyond_limits.items()
+            for limit, _, route in [key.partition(" ")]  # `rate ROUTE` or `body ROUTE`.
         ],
         "meshlb_python_requests": [
             ((name, reason), count)
-            for name, each in listeners.items()
-            for reason, count in each.by_python.items()
+            for name, stats in listeners.items()
+            for reason, count in stats.by_python.items()
         ],
-        "meshlb_http2_floods": sum(each.floods for each in listeners.values()),
+        "meshlb_http2_floods": sum(stats.floods for stats in listeners.values()),
         "meshlb_udp_dropped": proxy.datagrams_dropped,
-        "meshlb_proxy_headers_refused": sum(x.proxy_headers_refused for x in listeners.values()),
+        "meshlb_proxy_headers_refused": sum(
+            stats.proxy_headers_refused for stats in listeners.values()
+        ),
         "meshlb_tls_handshakes": [
             ((name, kind), count)
-            for name, each in listeners.items()
+            for name, stats in listeners.items()
             for kind, count in (
-                ("full", each.handshakes - each.handshakes_resumed),
-                ("resumed", each.handshakes_resumed),
+                ("full", stats.handshakes - stats.handshakes_resumed),
+                ("resumed", stats.handshakes_resumed),
             )
         ],
         "meshlb_tls_handshakes_failed": [
-            ((name, reason), each.handshakes_failed[reason])
-            for name, each in listeners.items()
+            ((name, reason), stats.handshakes_failed[reason])
+            for name, stats in listeners.items()
             for reason in FAILURES
         ],
-        "meshlb_accepting_paused": {name: each.pauses for name, each in listeners.items()},
+        "meshlb_accepting_paused": {name: stats.pauses for name, stats in listeners.items()},
         "meshlb_accepting_full": [
             ((name, reason), count)
-            for name, each in listeners.items()
+            for name, stats in listeners.items()
             for reason, count in (
-                ("limit", each.full_by_limit),
-                ("descriptors", each.full_by_descriptors),
+                ("limit", stats.full_by_limit),
+                ("descriptors", stats.full_by_descriptors),
             )
         ],
-        "meshlb_requests_aborted": {name: each.aborted for name, each in listeners.items()},
-        "meshlb_connections_unserved": {name: each.unserved for name, each in listeners.items()},
+        "meshlb_requests_aborted": {name: stats.aborted for name, stats in listeners.items()},
+        "meshlb_connections_unserved": {name: stats.unserved for name, stats in listeners.items()},
         "meshlb_relayed_bytes": {
             "upstream": proxy.relayed_up_bytes,
             "downstream": proxy.relayed_down_bytes,
@@ -449,36 +479,39 @@ def _of_listeners(proxy: ProxyCounters) -> dict[str, Numbers]:
 def _of_overload_queue(proxy: ProxyCounters) -> dict[str, Numbers]:
     listeners = proxy.listeners
     return {
-        "meshlb_clients_waiting": {name: each.waiting for name, each in listeners.items()},
-        "meshlb_client_wait_seconds": [((name,), each.waits) for name, each in listeners.items()],
+        "meshlb_clients_waiting": {name: listener.waiting for name, listener in listeners.items()},
+        "meshlb_client_wait_seconds": [
+            ((name,), listener.waits) for name, listener in listeners.items()
+        ],
         "meshlb_clients_shed": [
-            ((name, reason), each.shed[reason])
-            for name, each in listeners.items()
+            ((name, reason), listener.shed[reason])
+            for name, listener in listeners.items()
             for reason in SHED_REASONS
         ],
     }
 
 
 def _of_certificates(config: ConfigParts) -> dict[str, Numbers]:
-    # If two certificates contain a name, the one with more failures is reported.
-    known = sorted(config.certificates.known(), key=lambda entry: entry[1].failures)
-    by_name = {name: issuance for names, issuance in known for name in names}
+    # If two ACME certificates contain a name, the one with more failures comes last, and so is
+    # reported.
+    acme_certificates = sorted(config.certificates.known(), key=lambda entry: entry[1].failures)
+    by_name = {name: issuance for names, issuance in acme_certificates for name in names}
     return {
         "meshlb_certificate_expiry_timestamp_seconds": config.reloader.dates.ends,
         "meshlb_acme_certificate_expiry_timestamp_seconds": {
-            name: each.ends_ms / SECOND_MS for name, each in by_name.items()
+            name: issuance.ends_ms / SECOND_MS for name, issuance in by_name.items()
         },
         "meshlb_acme_next_order_timestamp_seconds": {
-            name: next_order_ms(each) / SECOND_MS for name, each in by_name.items()
+            name: next_order_ms(issuance) / SECOND_MS for name, issuance in by_name.items()
         },
-        "meshlb_acme_failures": {name: each.failures for name, each in by_name.items()},
+        "meshlb_acme_failures": {name: issuance.failures for name, issuance in by_name.items()},
     }
 
 
-def _of_backends(serving: Serving, counted: WorkerCounters) -> dict[str, Numbers]:
-    proxy = counted.proxy
+def _of_backends(serving: Serving, counters: WorkerCounters) -> dict[str, Numbers]:
+    proxy = counters.proxy
     connections = serving.backend_counts.connections()
-    idle = counted.idle_upstreams + serving.idle_upstreams()
+    idle_connections = counters.idle_upstreams + serving.idle_upstreams()
     queues = [
         ((pool, backend), queue)
         for name, queue in proxy.queues.items()
@@ -486,11 +519,11 @@ def _of_backends(serving: Serving, counted: WorkerCounters) -> dict[str, Numbers
     ]
     return {
         "meshlb_connections": {
-            "downstream": sum(each.connections for each in proxy.listeners.values()),
-            "upstream": idle + sum(connections.values()),
-            "tunnels": counted.tunnels,
+            "downstream": sum(listener.connections for listener in proxy.listeners.values()),
+            "upstream": idle_connections + sum(connections.values()),
+            "tunnels": counters.tunnels,
         },
-        "meshlb_websockets": counted.websockets,
+        "meshlb_websockets": counters.websockets,
         "meshlb_websockets_rebalanced": proxy.websockets_rebalanced,
         "meshlb_backend_connects": proxy.connects,
         "meshlb_backend_connects_failed": proxy.connect_failures,
@@ -504,18 +537,24 @@ def _of_backends(serving: Serving, counted: WorkerCounters) -> dict[str, Numbers
         "meshlb_buffer_requests_refused": proxy.buffers.refused,
         "meshlb_buffer_responses_streamed": proxy.buffers.streamed,
         "meshlb_backend_state": (
-            ((*name, state), int(state == current))
-            for name, current in [(name, each.state) for name, each in serving.backends()]
+            ((*labels, state), int(state == current_state))
+            # The list reads all states at once, although the series are formatted later.
+            for labels, current_state in [
+                (labels, backend.state) for labels, backend in serving.backends()
+            ]
             for state in BackendState
         ),
-        "meshlb_backend_standby": [(name, 1) for name, it in serving.backends() if it.is_standby],
+        "meshlb_backend_standby": [
+            (labels, 1) for labels, backend in serving.backends() if backend.is_standby
+        ],
         "meshlb_pool_backends_serving": [
             ((pool,), count) for pool, count in serving.backends_serving().items()
         ],
         "meshlb_pool_reserve_used": [
             ((pool, reserve), int(used > 0))
-            for pool, first in serving.precedences().items()
-            for reserve, used in zip(("backup", "zone"), first, strict=True)
+            # A precedence is a pair: the backup tier, and whether the backends are in another zone.
+            for pool, precedence in serving.precedences().items()
+            for reserve, used in zip(("backup", "zone"), precedence, strict=True)
         ],
         "meshlb_split_share": {
             (split.name, pool): share
@@ -523,17 +562,17 @@ def _of_backends(serving: Serving, counted: WorkerCounters) -> dict[str, Numbers
             for pool, share in split.shares.items()
         }.items(),
         "meshlb_backend_connections": connections.items(),
-        "meshlb_backend_waiting": [(name, queue.waiting) for name, queue in queues],
-        "meshlb_backend_waits": [(name, queue.waits) for name, queue in queues],
-        "meshlb_backend_waits_failed": [(name, queue.waits_failed) for name, queue in queues],
-        "meshlb_worker_words_dropped": counted.claims_refused + counted.messages_dropped,
+        "meshlb_backend_waiting": [(labels, queue.waiting) for labels, queue in queues],
+        "meshlb_backend_waits": [(labels, queue.waits) for labels, queue in queues],
+        "meshlb_backend_waits_failed": [(labels, queue.waits_failed) for labels, queue in queues],
+        "meshlb_worker_words_dropped": counters.claims_refused + counters.messages_dropped,
     }
 
 
 def _of_values(values: "ReplicatedValues | None") -> dict[str, Numbers]:
-    """Return the metrics of stored values; without series if the node serves no Redis clients."""
+    """Return the metrics of Redis data; they have no series if the node serves no Redis clients."""
     if values is None:
-        return {each.name: () for each in FAMILIES if each.name.startswith("meshlb_values")}
+        return {family.name: () for family in FAMILIES if family.name.startswith("meshlb_values")}
     return {
         "meshlb_values": values.count,
         "meshlb_values_bytes": values.size_bytes,
@@ -547,51 +586,63 @@ def _of_values(values: "ReplicatedValues | None") -> dict[str, Numbers]:
     }
 
 
-def _of_addresses(own: StatusSources, lost_clients: LostClients) -> dict[str, Numbers]:
-    doubled = own.address_watch.others
-    holders = own.addresses.holders()
-    redis = own.ports.redis
+def _of_addresses(sources: StatusSources, lost_clients: LostClients) -> dict[str, Numbers]:
+    conflicting = sources.address_watch.others  # The addresses that another machine uses too.
+    holders = sources.addresses.holders()
+    redis = sources.ports.redis
     return {
-        "meshlb_floating_address": {a: who == own.mesh.name for a, who in holders.items()},
-        "meshlb_floating_address_for_seconds": own.addresses.held_for_s(),
-        "meshlb_floating_address_doubled": {address: address in doubled for address in holders},
-        "meshlb_floating_addresses_taken": own.addresses.taken,
+        "meshlb_floating_address": {
+            address: holder == sources.mesh.name for address, holder in holders.items()
+        },
+        "meshlb_floating_address_for_seconds": sources.addresses.held_for_s(),
+        "meshlb_floating_address_doubled": {address: address in conflicting for address in holders},
+        "meshlb_floating_addresses_taken": sources.addresses.taken,
         "meshlb_lost_clients_known": lost_clients.known,
         "meshlb_lost_clients_told": lost_clients.told,
-        "meshlb_dns_questions": own.ports.names.outcomes,
+        "meshlb_dns_questions": sources.ports.names.outcomes,
         "meshlb_pubsub_clients": redis.clients,
         "meshlb_pubsub_subscriptions": redis.subscriptions,
         "meshlb_pubsub_messages": {
             "published": redis.counters.published,
             "received": redis.counters.received,
             "delivered": redis.counters.delivered,
-            "missed": own.mesh.best_effort.missed,
+            "missed": sources.mesh.best_effort.missed,
         },
         "meshlb_pubsub_cut_off": redis.counters.cut_off,
     }
 
 
-def _of_pins(own: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
-    store = own.store
-    made = own.mesh.counters.claims
-    claims = own.mesh.pins.claims.counters
-    healed = own.mesh.pins.healed_partitions
-    apart: dict[str, int] = {}
-    for pool, _, count in own.serving.rooms.apart():
-        apart[pool] = apart.get(pool, 0) + count
+def _of_pins(sources: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
+    """Return the metrics of the stick table.
+
+    A pin is one of its entries, and a claim is a request that the cluster agree on a pin.
+    """
+    store = sources.store
+    claim_outcomes = sources.mesh.counters.claims
+    claims = sources.mesh.pins.claims.counters
+    healed = sources.mesh.pins.healed_partitions
+
+    # The number of connections, by pool, that are at another backend than their pin.
+    misplaced: dict[str, int] = {}
+    for pool, _, count in sources.serving.rooms.apart():
+        misplaced[pool] = misplaced.get(pool, 0) + count
+
     return {
         "meshlb_pins": {
-            "hit": proxy.pins_hit + made["hit"],
-            "new": proxy.pins_new + made["new"],
-            "moved": made["moved"],
-            "provisional": made["provisional"],
+            "hit": proxy.pins_hit + claim_outcomes["hit"],
+            "new": proxy.pins_new + claim_outcomes["new"],
+            "moved": claim_outcomes["moved"],
+            "provisional": claim_outcomes["provisional"],
             # Keys that two nodes had confirmed for two different backends: this should stay 0.
             "conflict": claims.conflicts,
         },
         **_of_sessions(proxy),
-        "meshlb_connections_apart": apart,
+        "meshlb_connections_apart": misplaced,
         "meshlb_pins_live": [
-            (name, count) for name, count in store.counts().items() if not is_endpoint(name[1])
+            # Leave out endpoint pins, which only add an IP address to a session's main pin.
+            (labels, count)
+            for labels, count in store.counts().items()
+            if not is_endpoint(labels[1])
         ],
         "meshlb_claims_fenced": claims.fenced,
         "meshlb_claims_overflowed": claims.overflowed,
@@ -607,47 +658,59 @@ def _of_pins(own: StatusSources, proxy: ProxyCounters) -> dict[str, Numbers]:
 
 
 def _of_sessions(proxy: ProxyCounters) -> dict[str, Numbers]:
-    """Export zeros too for each used pool, so that Prometheus sees a first move as an increase."""
+    """Return the metrics of sticky pools.
+
+    Each pool that has been used gets zeros too, so that Prometheus sees a first move as an
+    increase.
+    """
     pools = dict.fromkeys(key.partition("/")[0] for key in proxy.sessions)
-    learning = [pool for pool in pools if any(proxy.sessions[f"{pool}/{it}"] for it in IdOutcome)]
-    names = {
+    learning_pools = [
+        pool for pool in pools if any(proxy.sessions[f"{pool}/{outcome}"] for outcome in IdOutcome)
+    ]
+    labels_by_metric = {
         "meshlb_sticky_requests": product(pools, ARRIVALS),
         "meshlb_sessions_moved": product(pools, map(str, MoveReason)),
-        "meshlb_learned_ids": product(learning, map(str, IdOutcome)),
+        "meshlb_learned_ids": product(learning_pools, map(str, IdOutcome)),
     }
     return {
-        metric: [((pool, it), proxy.sessions[f"{pool}/{it}"]) for pool, it in labels]
-        for metric, labels in names.items()
+        metric: [((pool, outcome), proxy.sessions[f"{pool}/{outcome}"]) for pool, outcome in labels]
+        for metric, labels in labels_by_metric.items()
     }
 
 
-def _of_members(mesh: Mesh, sync: Mapping[str, SyncView]) -> dict[str, Numbers]:
-    counted = mesh.counters
+def _of_members(mesh: Mesh, sync_by_peer: Mapping[str, SyncView]) -> dict[str, Numbers]:
+    counters = mesh.counters
     return {
         "meshlb_members": members_by_state(mesh.members()),
         "meshlb_duty_given_up": {
             str(duty.name).lower(): duty in mesh.fitness.given_up(mesh.name) for duty in Duty
         },
-        "meshlb_duty_moves": {str(duty.name).lower(): n for duty, n in mesh.fitness.moves.items()},
+        "meshlb_duty_moves": {
+            str(duty.name).lower(): count for duty, count in mesh.fitness.moves.items()
+        },
         "meshlb_quorate": mesh.is_quorate,
         "meshlb_mesh_datagrams": {
-            "received": counted.datagrams_received,
-            "sent": counted.datagrams_sent,
-            "unsent": counted.datagrams_unsent,
+            "received": counters.datagrams_received,
+            "sent": counters.datagrams_sent,
+            "unsent": counters.datagrams_unsent,
         },
-        "meshlb_mesh_deltas": {"received": counted.deltas_received, "sent": counted.deltas_sent},
-        "meshlb_links_opened": counted.links_opened,
-        "meshlb_links_closed": counted.links_closed,
-        "meshlb_tables_pulled": counted.pulls_started,
-        "meshlb_pins_pulled": counted.pins_pulled,
-        "meshlb_tables_served": counted.pulls_served,
-        "meshlb_tables_compared": counted.comparisons,
-        "meshlb_keys_repaired": counted.keys_repaired,
-        "meshlb_sync_differing_keys": {peer: each.differing_keys for peer, each in sync.items()},
-        "meshlb_sync_age_seconds": {peer: each.age_s for peer, each in sync.items()},
-        "meshlb_sessions_refused": counted.sessions_refused,
-        "meshlb_messages_unknown": counted.messages_unknown,
-        "meshlb_datagrams_refused": counted.datagrams_refused,
-        "meshlb_handshakes_refused": counted.handshakes_refused + counted.handshakes_failed,
-        "meshlb_refused_by_peers": counted.refused_by_peers,
+        "meshlb_mesh_deltas": {"received": counters.deltas_received, "sent": counters.deltas_sent},
+        "meshlb_links_opened": counters.links_opened,
+        "meshlb_links_closed": counters.links_closed,
+        "meshlb_tables_pulled": counters.pulls_started,
+        "meshlb_pins_pulled": counters.pins_pulled,
+        "meshlb_tables_served": counters.pulls_served,
+        "meshlb_tables_compared": counters.comparisons,
+        "meshlb_keys_repaired": counters.keys_repaired,
+        "meshlb_sync_differing_keys": {
+            peer: comparison.differing_keys for peer, comparison in sync_by_peer.items()
+        },
+        "meshlb_sync_age_seconds": {
+            peer: comparison.age_s for peer, comparison in sync_by_peer.items()
+        },
+        "meshlb_sessions_refused": counters.sessions_refused,
+        "meshlb_messages_unknown": counters.messages_unknown,
+        "meshlb_datagrams_refused": counters.datagrams_refused,
+        "meshlb_handshakes_refused": counters.handshakes_refused + counters.handshakes_failed,
+        "meshlb_refused_by_peers": counters.refused_by_peers,
     }

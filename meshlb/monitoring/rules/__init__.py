@@ -1,1 +1,4 @@
-"""The rules that turn facts into findings; `all_rules` lists them."""
+"""The rules that examine a node's state, and report each problem as a finding.
+
+`all_rules` lists them.
+"""

@@ -1,10 +1,12 @@
-"""Lists all monitoring rules, and applies them to the evidence of one node.
+"""Lists all monitoring rules, and applies them to a snapshot of one node's state.
 
-A new rule is a module that declares its `FindingType`s, and a line in `RULES`.
+A rule is a function that yields findings: the problems that `meshlb status` shows, such as a dead
+backend. To add one, write a module that declares its `FindingType`s, and add a line to `RULES`.
 
-To save memory, a witness loads its monitoring only once some rule's `wakes_witness` is true. Other
-members notice if it stops answering, so it wakes only for faults of its own machine. If it has a
-webhook, it also wakes when it loses the majority.
+A witness is a member that votes but serves no clients. To save memory, it puts off loading its
+monitoring until it is needed, which each rule can signal with `wakes_witness`. Other members notice
+if a witness stops answering, so it wakes only for faults of its own machine. If it has a webhook,
+it also wakes when it loses the majority.
 """
 
 import operator
@@ -44,7 +46,7 @@ if TYPE_CHECKING:
 
 
 class LiveSources(NamedTuple):
-    """What rules read in a running node, in addition to the evidence."""
+    """The parts of a running node that rules read in addition to the `Evidence` snapshot."""
 
     member: "MemberParts"
     serving: "Serving"
@@ -56,7 +58,13 @@ class LiveSources(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """A source of findings: `judge` needs only evidence, and `live` a running node."""
+    """One source of findings. Each rule sets either `judge` or `live`.
+
+    Attributes:
+        judge: returns findings from the snapshot alone, so a command can run it too.
+        live: returns findings for which it has to read a running node.
+        wakes_witness: returns a true value if a witness should load its monitoring for this rule.
+    """
 
     judge: Callable[[Evidence], Iterable[Finding]] = lambda evidence: ()
     live: Callable[[LiveSources, Evidence], Iterable[Finding]] = lambda sources, evidence: ()
@@ -67,76 +75,102 @@ RULES: Final = (
     Rule(symptoms.of_clients),
     Rule(
         members.of_members,
-        wakes_witness=lambda it: it.reloader.settings.webhook and not it.mesh.is_quorate,
+        wakes_witness=lambda member: (
+            member.reloader.settings.webhook and not member.mesh.is_quorate
+        ),
     ),
     Rule(members.of_clocks),
     Rule(backends.of_backends),
     Rule(backends.of_splits),
-    Rule(storage.of_storage, wakes_witness=lambda it: it.has_disk_fault()),
-    Rule(reloads.of_changes, wakes_witness=lambda it: it.has_failed_change()),
-    Rule(certificates.of_certificates, wakes_witness=lambda it: it.has_certificate_warning()),
+    Rule(storage.of_storage, wakes_witness=lambda member: member.has_disk_fault()),
+    Rule(reloads.of_changes, wakes_witness=lambda member: member.has_failed_change()),
+    Rule(
+        certificates.of_certificates, wakes_witness=lambda member: member.has_certificate_warning()
+    ),
     Rule(outlook.of_pools),
     Rule(backends.of_discovery),
     Rule(
-        live=lambda it, evidence: it.outlook.findings(evidence),
-        wakes_witness=lambda it: it.is_near_limit(),
+        live=lambda sources, evidence: sources.outlook.findings(evidence),
+        wakes_witness=lambda member: member.is_near_limit(),
     ),
     Rule(
-        live=lambda it, _: of_tracing(
-            it.member.reloader.settings.listeners, it.serving.plane.tracers.failure
+        live=lambda sources, _: of_tracing(
+            sources.member.reloader.settings.listeners, sources.serving.plane.tracers.failure
         )
     ),
-    Rule(live=lambda it, evidence: it.left_behind.findings(evidence)),
-    Rule(live=lambda it, _: fallback_findings()),
-    Rule(live=lambda it, _: of_transparency(it.serving.plane.listeners.transparency_faults())),
+    Rule(live=lambda sources, evidence: sources.left_behind.findings(evidence)),
+    Rule(live=lambda sources, _: fallback_findings()),
     Rule(
-        live=lambda it, _: of_absent_addresses(
-            it.member.absent.hosts(), it.member.reloader.settings
-        ),
-        wakes_witness=lambda it: it.absent.hosts(),
+        live=lambda sources, _: of_transparency(
+            sources.serving.plane.listeners.transparency_faults()
+        )
     ),
-    Rule(live=lambda it, _: of_stickiness(it.rule_checks.failing())),
-    Rule(live=lambda it, _: of_duplicate_ids(it.sessions.duplicate_ids())),
-    Rule(live=lambda it, _: of_split_rooms(it.serving.rooms.apart())),
-    Rule(live=lambda it, _: it.webhook.findings()),
-    Rule(live=lambda it, _: of_bugs(bugs.all()), wakes_witness=lambda it: bugs.all()),
+    Rule(
+        live=lambda sources, _: of_absent_addresses(
+            sources.member.absent.hosts(), sources.member.reloader.settings
+        ),
+        wakes_witness=lambda member: member.absent.hosts(),
+    ),
+    Rule(live=lambda sources, _: of_stickiness(sources.rule_checks.failing())),
+    Rule(live=lambda sources, _: of_duplicate_ids(sources.sessions.duplicate_ids())),
+    Rule(live=lambda sources, _: of_split_rooms(sources.serving.rooms.apart())),
+    Rule(live=lambda sources, _: sources.webhook.findings()),
+    Rule(live=lambda sources, _: of_bugs(bugs.all()), wakes_witness=lambda member: bugs.all()),
 )
 
 
 class RuleResults:
-    """The latest findings of each rule. A rule that fails keeps them, so none seems resolved."""
+    """Runs rules, and remembers the latest findings of each.
+
+    A rule that raises an exception keeps its previous findings, so that they do not seem resolved.
+    """
 
     def __init__(self) -> None:
         self._latest: dict[object, list[Finding]] = {}
 
     def of(self, rule: Callable[..., Iterable[Finding]], *arguments: object) -> list[Finding]:
-        """Return the findings of `rule`, or its previous ones if it fails."""
+        """Call `rule` and return its findings, or its previous ones if it raises."""
         try:
             self._latest[rule] = list(rule(*arguments))
         except Exception:
             report_bug("monitoring rules")
         return self._latest.get(rule, [])
 
-    def with_sick_members(self, evidence: Evidence, found: list[Finding]) -> list[Finding]:
-        """Apply the rule of that name, which also rewrites the findings of other rules."""
+    def with_sick_members(self, evidence: Evidence, other_findings: list[Finding]) -> list[Finding]:
+        """Return `other_findings` with the findings about sick members added; see `fitness`.
+
+        That rule also rewrites the findings of other rules, so `of` cannot run it.
+        """
         with Contained("monitoring rules"):
-            linked = with_sick_members(evidence, found)
-            self._latest[with_sick_members] = [each for each in linked if each.kind == "sick"]
-            return linked
-        return [*found, *self._latest.get(with_sick_members, [])]
+            all_findings = with_sick_members(evidence, other_findings)
+            self._latest[with_sick_members] = [
+                finding for finding in all_findings if finding.kind == "sick"
+            ]
+            return all_findings
+        # Reached if the rule has raised an exception, which `Contained` reports and swallows.
+        return [*other_findings, *self._latest.get(with_sick_members, [])]
 
 
 def findings_of(
     evidence: Evidence, sources: LiveSources | None = None, results: RuleResults | None = None
 ) -> list[Finding]:
-    """Return the findings, the most severe first. Without `results`, a rule's exception is raised.
+    """Run the rules and return their findings, the most severe first.
 
-    Sick members and outages are judged last, because they are linked to the other findings.
+    Args:
+        evidence: the snapshot of the node.
+        sources: the running node; if None, the rules that need it are skipped.
+        results: contains the exceptions of rules; if None, they reach the caller.
     """
-    apply: Callable[..., Iterable[Finding]] = results.of if results else operator.call
-    found = [each for rule in RULES for each in apply(rule.judge, evidence)]
+    run_rule: Callable[..., Iterable[Finding]] = results.of if results else operator.call
+    findings = [finding for rule in RULES for finding in run_rule(rule.judge, evidence)]
     if sources is not None:
-        found += [each for rule in RULES for each in apply(rule.live, sources, evidence)]
-    found = (results.with_sick_members if results else with_sick_members)(evidence, found)
-    causes = [each for each in found if not each.after_s]
-    return by_severity([*apply(of_outages, evidence, causes), *found])
+        findings += [
+            finding for rule in RULES for finding in run_rule(rule.live, sources, evidence)
+        ]
+
+    # Sick members and outages come last, because they are linked to the other findings.
+    add_sick_members = results.with_sick_members if results else with_sick_members
+    findings = add_sick_members(evidence, findings)
+    # Only findings that are reported without a delay are offered as the causes of an outage.
+    possible_causes = [finding for finding in findings if not finding.after_s]
+    return by_severity([*run_rule(of_outages, evidence, possible_causes), *findings])

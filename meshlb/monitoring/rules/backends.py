@@ -1,4 +1,7 @@
-"""The rules for findings about backends and their discovery."""
+"""The monitoring rules for failing backends, traffic splits and service discovery.
+
+A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -47,77 +50,96 @@ OUTDATED_OBJECTS: Final = FindingType(
 REJECTED: Final = FindingType("rejected", WARNING, "{name} is rejected", detail="{reason}")
 
 PASSING: Final = (DOWN, PANIC, NONE_UP, ALL_DRAINING, EMPTY, WEIGHTLESS, POOL_FULL)
-"""The errors that a backend's restart or a burst of requests causes for a moment."""
+"""The errors that a backend's restart or a burst of requests can cause for a moment."""
 
 GRACE_S: Final = 40.0
-"""How long such an error is only a warning; shorter than the `MeshlbFinding` alert's minute."""
+"""The grace period, during which one of the `PASSING` is reported only as a warning.
+
+It is shorter than the minute after which the Prometheus alert `MeshlbFinding` fires.
+"""
 
 FIRST_CHECKS_S: Final = 5.0
 """A problem found this soon after the node's start may be old, so it gets no grace period."""
 
 
 def with_grace(incidents: Iterable[Finding], evidence: Evidence) -> Iterator[Finding]:
-    """Downgrade recent `PASSING` errors to warnings, unless their pool's clients are failing."""
+    """Yield the incidents, with recent `PASSING` as warnings unless the pool's clients fail."""
     grace_s = min(GRACE_S, evidence.status.uptime_s - FIRST_CHECKS_S)
-    failing = {
-        at.pool for outage in evidence.outages if not outage.is_minor for at in outage.label_sets
+    pools_with_outage = {
+        labels.pool
+        for outage in evidence.outages
+        if not outage.is_minor
+        for labels in outage.label_sets
     }
-    for each in incidents:
-        may_pass = (
-            each.wording.finding_type in PASSING
-            and each.about.get("pool") not in failing
-            and iso_time(evidence.now - grace_s) < (each.since or "") <= iso_time(evidence.now)
+    for incident in incidents:
+        is_in_grace_period = (
+            incident.wording.finding_type in PASSING
+            and incident.about.get("pool") not in pools_with_outage
+            and iso_time(evidence.now - grace_s) < (incident.since or "") <= iso_time(evidence.now)
         )
-        yield each._replace(severity=WARNING) if may_pass else each
+        yield incident._replace(severity=WARNING) if is_in_grace_period else incident
 
 
 def after_grace(finding: Finding) -> Finding:
-    """Return a local finding with the severity that it will have after the grace period."""
+    """Return a finding of this node with the severity that it has after the grace period."""
     return finding._replace(severity=ERROR) if finding.wording.finding_type in PASSING else finding
 
 
 def of_backends(evidence: Evidence) -> Iterator[Finding]:
-    """Yield backends that are down or unstable, and pools that ignore their checks."""
+    """Yield findings for backends that are down or flap, and pools that ignore health checks."""
     for pool, backends in evidence.pools.items():
-        is_served = pool in evidence.status.backends_down  # Else one finding names them all.
-        for each in (it for it in backends if it.has_failed):
-            finding_type = (
-                TAKEN_OUT if not each.is_wanted else STARTING if each.is_starting else DOWN
-            )
+        # If no backend of the pool serves, a single finding about the pool names them all.
+        pool_still_serves = pool in evidence.status.backends_down
+        for backend in (backend for backend in backends if backend.has_failed):
+            if not backend.is_wanted:
+                finding_type = TAKEN_OUT
+            elif backend.is_starting:
+                finding_type = STARTING
+            else:
+                finding_type = DOWN
             yield finding_type(
                 pool=pool,
-                backend=each.name,
-                reason=each.reason,
+                backend=backend.name,
+                reason=backend.reason,
                 # A standby also counts as down while healthy, so `for_s` does not date its failure.
-                since=None if each.role_known_s else iso_time(evidence.now - each.for_s),
-                after_s=each.role_known_s if is_served and each.is_wanted else ONLY_IF_OPEN,
+                since=None if backend.role_known_s else iso_time(evidence.now - backend.for_s),
+                after_s=backend.role_known_s
+                if pool_still_serves and backend.is_wanted
+                else ONLY_IF_OPEN,
             )
-    for pool, backend, reason in evidence.unstable:
-        yield UNSTABLE(pool=pool, backend=backend, reason=reason)
+
+    for pool, backend_name, reason in evidence.unstable:
+        yield UNSTABLE(pool=pool, backend=backend_name, reason=reason)
     for pool, reason in evidence.panics:
         yield PANIC(pool=pool, reason=reason)
 
 
 def of_splits(evidence: Evidence) -> Iterator[Finding]:
-    """Yield the pools that miss their share, unless another finding already says why."""
+    """Yield a finding for each pool that cannot take its share of a weighted split.
+
+    It raises no new alert if another finding already says what is wrong with the pool.
+    """
     status = evidence.status
-    explained = set(status.backends_down)
+    pools_with_finding = set(status.backends_down)
     for name, backends in evidence.pools.items():
-        if not any(each.has_failed and each.is_wanted for each in backends):
-            explained.discard(name)  # A backend that was drained and then stopped is no finding.
-    explained.update(status.unserved_pools)
+        if not any(backend.has_failed and backend.is_wanted for backend in backends):
+            pools_with_finding.discard(
+                name
+            )  # A backend that was drained and then stopped is no finding.
+    pools_with_finding.update(status.unserved_pools)
+
     for split in status.splits:
-        for pool in split.pools if split.routes else ():
+        for pool in split.pools if split.routes else ():  # Skip splits that no route uses.
             if pool.weight and not pool.is_available:
-                after_s = ONLY_IF_OPEN if pool.name in explained else 0.0
+                after_s = ONLY_IF_OPEN if pool.name in pools_with_finding else 0.0
                 yield SHARE_MISSED(pool=pool.name, split=split.name, after_s=after_s)
 
 
 def of_discovery(evidence: Evidence) -> Iterator[Finding]:
-    """Yield sources of backends and routes that fail."""
-    for pool, found in evidence.status.discovery.items():
-        if found.reason:
-            yield OUTDATED_POOL(pool=pool, reason=found.reason)
+    """Yield findings for failing service discovery, and for rejected Kubernetes objects."""
+    for pool, discovery in evidence.status.discovery.items():
+        if discovery.reason:
+            yield OUTDATED_POOL(pool=pool, reason=discovery.reason)
     if (kubernetes := evidence.status.kubernetes) is not None:
         if kubernetes.reason:
             yield OUTDATED_OBJECTS(reason=kubernetes.reason)

@@ -1,7 +1,10 @@
-"""Tells the outage detector whether an outcome counts as served, failed or refused.
+"""Classifies the outcomes of clients as served, failed or refused, for the outage detector.
 
-An outcome is the label of a `Reason`, perhaps with `Remark`s after colons, for example that a
-response was much slower than before. An unknown label, from a later release, is not counted.
+A client has failed if the node or a backend is at fault, as with a 502. It was refused if it may be
+at fault itself, as with a 404.
+
+An outcome is the label of a `Reason`, perhaps with `Remark`s after colons: `served:slow` is a
+response that was much slower than before. An unknown label, from a later release, is not counted.
 """
 
 from typing import Final
@@ -18,10 +21,11 @@ SYMPTOMS: Final[dict[str, str]] = {
     Remark.BRIEF: "the backend answers and closes at once, although connections used to last",
     Remark.IMAGE: "images that were served before get status 404",
 }
+"""The descriptions of the remarks which say that clients are served worse than before."""
 
 WITHOUT_BACKEND: Final = frozenset(
-    each.label
-    for each in (
+    reason.label
+    for reason in (
         Reason.NO_BACKEND,
         Reason.CONNECT_REFUSED,
         Reason.CONNECT_FAILED,
@@ -29,7 +33,7 @@ WITHOUT_BACKEND: Final = frozenset(
         Reason.PORT_UNREACHABLE,
     )
 )
-"""The reasons that end as soon as the pool has a backend again."""
+"""The labels of the failures that stop as soon as the pool has a backend again."""
 
 
 def is_failure(outcome: str) -> bool:
@@ -38,11 +42,16 @@ def is_failure(outcome: str) -> bool:
 
 
 def counts_of(label_set: TrafficScope, outcome: str, clients: int) -> ClientCounts:
-    """Classify `clients` with this outcome as served, failed or refused, for the detector."""
+    """Count a number of `clients` with the same outcome as served, failed or refused."""
     label, *remarks = outcome.split(":")
-    if Remark.STRANGER in remarks:
+    if Remark.STRANGER in remarks:  # The client itself is at fault, so it is not counted.
         return ClientCounts(label_set, 0, {}, {})
+
+    # This weighs the evidence that refused clients are not at fault; `STEPS_MIN` is conclusive.
+    # `CROWD`: clients from many addresses have this outcome. `LOST`: the request used to work.
     proofs = STEPS_MIN if Remark.CROWD in remarks else int(Remark.LOST in remarks)
+
+    # Missing images and degraded responses count as refusals, under the name of their remark.
     if Remark.IMAGE in remarks:
         return ClientCounts(label_set, 0, {}, {Remark.IMAGE.value: clients}, proofs)
     if label == SERVED and remarks and remarks[0] in SYMPTOMS:
@@ -57,5 +66,5 @@ def counts_of(label_set: TrafficScope, outcome: str, clients: int) -> ClientCoun
 
 
 def describe(outcome: str) -> str:
-    """Return the reason or the symptom in plain words."""
+    """Return the label of a `Reason`, or one of the `SYMPTOMS`, in plain words."""
     return reason.words if (reason := Reason.find(outcome)) else SYMPTOMS.get(outcome, outcome)

@@ -1,4 +1,4 @@
-"""The rules for findings about certificates."""
+"""The monitoring rules for certificates, CAs, revocation lists and ACME orders."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -18,6 +18,7 @@ EARLY: Final = EXPIRING.stage(
     ERROR, INVALID.text, detail="it begins at {begins:%Y-%m-%d %H:%M} UTC"
 )
 TRUST: Final = FindingType("certificates", WARNING, "The {what}", detail="{file}: {remedy}")
+"""The finding for a `TrustWarning` without an expiry date; the warning supplies the text."""
 EXPIRY: Final = FindingType(
     "certificates",
     WARNING,
@@ -25,24 +26,40 @@ EXPIRY: Final = FindingType(
     text="The {what}",
     detail="{file}: {remedy}",
 )
+"""The finding for a `TrustWarning` with an expiry date. Its id stays the same at the expiry."""
 ORDER_FAILED: Final = FindingType(
     "certificates", WARNING, "The order of a certificate for {names} failed", detail="{reason}"
 )
 
 
 def of_certificates(evidence: Evidence) -> Iterator[Finding]:
-    """Yield certificates that are invalid, expire soon or cannot be ordered."""
-    today = datetime.fromtimestamp(evidence.now, UTC)
+    """Yield findings for certificates that are invalid, expire soon or cannot be ordered."""
+    now = datetime.fromtimestamp(evidence.now, UTC)
     for lifetime in evidence.certificates:
-        if condition := lifetime.condition(today):
-            begins = lifetime.begins
-            ends = lifetime.ends
-            finding_type = INVALID if today > ends else EARLY if today < begins else EXPIRING
-            yield finding_type(file=lifetime.path, condition=condition, begins=begins, ends=ends)
-    for it in evidence.trust:
-        severity = ERROR if it.is_error else WARNING
-        yield (EXPIRY if it.ends else TRUST)(severity=severity, file=it.path, **it._asdict())
-    for each in evidence.status.certificates:
-        if each.reason:
-            severity = WARNING if each.ends else ERROR
-            yield ORDER_FAILED(severity=severity, names=list(each.names), reason=each.reason)
+        if condition := lifetime.condition(now):  # This is empty if all is well.
+            not_before = lifetime.begins
+            not_after = lifetime.ends
+            if now > not_after:
+                finding_type = INVALID
+            elif now < not_before:
+                finding_type = EARLY
+            else:
+                finding_type = EXPIRING
+            yield finding_type(
+                file=lifetime.path, condition=condition, begins=not_before, ends=not_after
+            )
+
+    for warning in evidence.trust:
+        severity = ERROR if warning.is_error else WARNING
+        finding_type = EXPIRY if warning.ends else TRUST
+        yield finding_type(severity=severity, file=warning.path, **warning._asdict())
+
+    for acme_certificate in evidence.status.certificates:
+        if acme_certificate.reason:
+            # Without an expiry date, the certificate has not been issued yet.
+            severity = WARNING if acme_certificate.ends else ERROR
+            yield ORDER_FAILED(
+                severity=severity,
+                names=list(acme_certificate.names),
+                reason=acme_certificate.reason,
+            )

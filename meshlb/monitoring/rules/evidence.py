@@ -26,28 +26,40 @@ class BackendFacts(NamedTuple):
     name: str
     is_healthy: bool
     reason: str = ""
+    """Why the backend is in its current state."""
     for_s: float = 0.0
     is_wanted: bool = True
     """False if it is drained, in maintenance, or no longer discovered."""
     is_starting: bool = False
+    """Whether it is new or back in service, and still has time to come up without an alarm."""
     is_standby: bool = False
+    """Whether it counts as down only because it is a healthy standby."""
     backup: int = 0
+    """Its tier as a backup backend; 0 if it is not a backup. Lower tiers are used first."""
     role_known_s: float = 0.0
     """How long health checks need to tell a standby from a failed backend; 0 without standbys."""
 
     @property
     def has_failed(self) -> bool:
-        """Whether it can neither serve nor take over."""
+        """Whether the backend can neither serve nor take over as a standby."""
         return not (self.is_healthy or self.is_standby)
 
     @property
     def is_excused(self) -> bool:
-        """Whether routine work would explain a failure."""
+        """Whether routine work, such as a deployment, would explain a failure."""
         return self.is_starting or not self.is_wanted
 
 
 class RecentChange(NamedTuple):
-    """A reload with its `differences`, an override for a `pool` or a `split`, or an upgrade."""
+    """A recent reload, override or upgrade, which may have caused an outage.
+
+    Attributes:
+        at: when it happened, in ISO 8601.
+        text: its description for operators.
+        differences: for a reload, a line for each change of the configuration.
+        pool: for an override, such as a drain or a new weight, the pool that it affects.
+        split: for an override of a weighted split between pools, the name of that split.
+    """
 
     at: str
     text: str
@@ -57,46 +69,52 @@ class RecentChange(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    """The facts that rules judge. For a node up to 0.2.0, only the first four fields are known."""
+    """The snapshot of a node's state that the monitoring rules examine.
+
+    For a node of a release up to 0.2.0, only the first four fields are known.
+    """
 
     status: StatusView
     members: Sequence[MemberView]
     now: float = 0.0
-    """The time in seconds of the wall clock."""
+    """The time of the snapshot, in Unix seconds."""
     unserved: Sequence[Finding] = ()
-    """The findings that `rules.unserved` has already made for the status."""
+    """The findings about unserved clients that `rules.unserved` has already made for `status`."""
     pools: Mapping[str, Sequence[BackendFacts]] = MappingProxyType({})
-    """All backends of the pools in which some fail their checks."""
+    """By pool, all backends of those pools in which some fail their health checks."""
     certificates: Sequence["Lifetime"] = ()
     trust: Sequence["TrustWarning"] = ()
     """The warnings about CAs, revocation lists, tokens and backends' certificates."""
     outages: Sequence[Outage] = ()
     tls_files: Callable[[TrafficScope], Iterable[object]] = lambda label_set: ()
-    """Returns the certificates, CAs and revocation lists of a failing pool or listener."""
+    """A function that returns the certificates, CAs and CRLs of a failing pool or listener."""
     changes: Sequence[RecentChange] = ()
     """The recent reloads, upgrades and overrides, oldest first."""
     panics: Sequence[tuple[str, str]] = ()
-    """Each pool that ignores its health checks, and why a backend fails them."""
+    """The name of each pool that ignores its health checks, and why a backend fails them."""
     unstable: Sequence[tuple[str, str, str]] = ()
     """The pool, name and latest fault of each backend that often fails for a moment."""
     votes_unsaved: str | None = None
-    """Why the node cannot save its votes."""
+    """Why the node cannot write its consensus votes to the disk; None if it can."""
     unusable_stores: Sequence[str] = ()
-    """The damaged stores that the node has set aside."""
+    """The files of damaged on-disk stores that the node has set aside."""
     diagnoses: Sequence[Diagnosis] = ()
-    """The failing fitness checks of all live members."""
+    """The failing checks of all live members' own machines, such as a slow disk or a lossy link."""
     has_stolen_secrets: bool = False
     """Whether `meshlb keys rotate --stolen` has begun at the node, and has not ended."""
     lacks_new_secret: bool = False
-    """Whether the secrets file has that command's `# Stolen` line, but not the new secret."""
+    """Whether that command has marked the secrets file, but not yet added the new secret.
+
+    The mark is a `# Stolen` line.
+    """
     refused_credentials: Sequence["CredentialFile"] = ()
     """The files in which the node has found a revoked credential."""
     awaited_voters: Sequence[str] = ()
-    """The absent voters that have writes which the node has missed."""
+    """The absent voters that hold writes which this node has missed."""
     tie: Tie = NO_TIE
-    """The two sides of a failed network link."""
+    """The two sides of a failed network link, which both still reach a third member."""
     is_tie_broken: bool = False
-    """Whether one of these sides stands aside."""
+    """Whether the losing side of `tie` has left the majority, so that the other can go on."""
 
     @property
     def is_joining(self) -> bool:

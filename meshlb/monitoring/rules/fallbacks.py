@@ -16,14 +16,17 @@ FALLBACK: Final = FindingType(
 
 
 def fallback_findings() -> list[Finding]:
-    """Return a finding for each library in which a name is missing; call it in trio's thread."""
+    """Return a finding for each library that lacks a private name which meshlb uses.
+
+    Call this in trio's thread.
+    """
     probes = (
         ("Python's ssl", ssl_internals.missing_names(), "TLS is slower and lacks some features"),
         ("google-re2", expressions.missing_names(), "Regular expressions are slower"),
         ("trio", direct_poll.missing_names(), "The event loop is slower"),
     )
     return [
-        FALLBACK(cost=cost, library=library, names=", ".join(names))
-        for library, names, cost in probes
-        if names
+        FALLBACK(cost=cost, library=library, names=", ".join(missing_names))
+        for library, missing_names, cost in probes
+        if missing_names
     ]

@@ -1,7 +1,8 @@
 """Turns the diagnoses of `meshlb.core.fitness` into findings, such as "The disk of lb2 is slow".
 
-A *sick* member runs, but has a fault, and may leave *duties* such as its floating addresses to
-other members.
+A member is called sick if it runs, but has a fault. It may then give up duties, that is, leave work
+such as holding floating addresses to healthier members. A `Diagnosis` is one failing check, either
+of one member or of the network path between two.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,7 +18,10 @@ from meshlb.text.name_lists import some
 from meshlb.views import LimitView
 
 CONFIRMED_S: Final = 4.0
-"""The delay before a fault that has moved no duty is reported: about one periodic evaluation."""
+"""How long a fault must last to be reported, if the member has given up no duty for it.
+
+This is about one interval of the periodic evaluation of the rules.
+"""
 
 SICK: Final = FindingType(
     "sick", WARNING, "{members} {part}", text="{symptom}", detail="{explanation}"
@@ -25,14 +29,23 @@ SICK: Final = FindingType(
 
 
 class Symptom(NamedTuple):
-    """The wording for a failing check. Checks of one `part`, such as "disk", share a finding."""
+    """The wording of the finding for a failing check."""
 
     part: str
+    """What is faulty, such as "disk", or "line" for the network path between members.
+
+    A member's failing checks of one component share a finding.
+    """
     severity: str
     text: str
-    """The finding's text. It becomes a metric label, so it must have no changing numbers."""
+    """The finding's text. It becomes a metric label, so it must have no changing numbers.
+
+    `{member}` is the sick member, `{ends}` the two ends of a network path, and `{subjects}` what
+    was checked, such as pools or addresses.
+    """
     remedy: str
     measure: str = ""
+    """A format string for the amount that the check has measured, if any."""
 
 
 _CABLES: Final = "check cables, switch ports and the load on the network"
@@ -145,7 +158,7 @@ SYMPTOMS: Final = {
         "raise its LimitNOFILE, and check fs.file-max",
     ),
 }
-"""The wording of each check. If several checks of one part fail, the first listed is shown."""
+"""The wording of each check. If several of one component fail, the first listed is shown."""
 
 CAUSE_OF: Final = {
     Check.DISK_FAILED: "disk",
@@ -154,7 +167,10 @@ CAUSE_OF: Final = {
     Check.BACKEND: "backends_down",
     Check.RESOLVER: "outdated",
 }
-"""For these checks, the kind of finding that the sick node usually reports already."""
+"""For these checks, the kind of finding that the sick node usually reports already.
+
+The diagnosis is then attached to that finding as its cause, and is not reported separately.
+"""
 
 TAKEN_OVER: Final = {
     Duty.SLOTS: "agree on new sessions without it",
@@ -163,46 +179,59 @@ TAKEN_OVER: Final = {
     Duty.DNS: "leave it out of DNS answers",
     Duty.REDIS: "serve its Redis clients",
 }
+"""For each duty that a member has given up, the words that complete "the others ..."."""
 
 
 def with_sick_members(evidence: Evidence, others: Sequence[Finding]) -> list[Finding]:
-    """Add each diagnosis to `others`: as the cause of a related finding, or as a new finding."""
-    found = [*others, _of_tie(evidence)] if evidence.tie.losers else list(others)
-    for alike in _by_part(_paired(evidence.diagnoses)):
-        worst = alike[0]
-        finding = _finding(alike)
-        is_own = worst.members == (evidence.status.node,)
-        if is_own and worst.check is Check.CPU and (limit := _flow_limit(evidence)):
-            # The other members do not know the limit; the grade makes them show this wording.
-            finding = _finding(alike, _evicting(limit))._replace(grade=1)
-        is_news = not worst.is_over and _stands_out(worst, evidence)
+    """Return `others`, the findings of the other rules, with the members' diagnoses added.
+
+    A diagnosis becomes the cause of a related finding, or else a finding of its own.
+    """
+    findings = [*others, _of_tie(evidence)] if evidence.tie.losers else list(others)
+    for group in _by_part(_paired(evidence.diagnoses)):
+        worst = group[0]
+        finding = _finding(group)
+        is_this_node = worst.members == (evidence.status.node,)
+        if is_this_node and worst.check is Check.CPU and (limit := _flow_limit(evidence)):
+            # The other members do not know of the limit. The higher grade makes this wording win
+            # when the findings of all members are merged.
+            finding = _finding(group, _evicting(limit))._replace(grade=1)
+
+        may_alert = not worst.is_over and _stands_out(worst, evidence)
         after_s = 0.0 if worst.given_up else CONFIRMED_S
-        if kind := CAUSE_OF.get(worst.check):
-            is_news = is_news and is_own
+        if related_kind := CAUSE_OF.get(worst.check):
+            # The related finding is among the sick node's own, so leave the report to that node.
+            may_alert = may_alert and is_this_node
             after_s = CONFIRMED_S
-            explained = [
+            related_indexes = [
                 index
-                for index, each in enumerate(found if is_news else ())
-                if each.kind == kind
-                and not each.after_s
-                and any(_is_about(each, it) for it in alike if it.check is worst.check)
+                for index, other in enumerate(findings if may_alert else ())
+                if other.kind == related_kind
+                and not other.after_s
+                and any(
+                    _is_about(other, diagnosis)
+                    for diagnosis in group
+                    if diagnosis.check is worst.check
+                )
             ]
-            cause = _finding([worst._replace(detail=""), *alike[1:]]).sentence
-            for index in explained:
-                found[index] = found[index]._replace(causes=(cause,))
-            is_news = is_news and not explained
-        found.append(finding._replace(after_s=after_s if is_news else ONLY_IF_OPEN))
-    return found
+            cause = _finding([worst._replace(detail=""), *group[1:]]).sentence
+            for index in related_indexes:
+                findings[index] = findings[index]._replace(causes=(cause,))
+            may_alert = may_alert and not related_indexes
+
+        # `ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
+        findings.append(finding._replace(after_s=after_s if may_alert else ONLY_IF_OPEN))
+    return findings
 
 
 def _flow_limit(evidence: Evidence) -> LimitView | None:
-    """Return a limit on UDP flows that this node has reached recently."""
-    recent = (it for it in evidence.status.limits if it.is_recent)
-    return next((it for it in recent if OF_FLOWS.items() <= it.about.items()), None)
+    """Return a limit on UDP flows that this node has reached recently, or None."""
+    recent_limits = (limit for limit in evidence.status.limits if limit.is_recent)
+    return next((limit for limit in recent_limits if OF_FLOWS.items() <= limit.about.items()), None)
 
 
 def _evicting(limit: LimitView) -> Symptom:
-    """Return the wording for a node that runs late while it keeps replacing UDP flows."""
+    """Return the wording for a node whose event loop lags while it keeps evicting UDP flows."""
     name = " of ".join(filter(None, (limit.limit, limit.where)))
     usual = SYMPTOMS[Check.CPU]
     return usual._replace(
@@ -212,93 +241,132 @@ def _evicting(limit: LimitView) -> Symptom:
 
 
 def _of_tie(evidence: Evidence) -> Finding:
-    """Return the finding that names the failed link, by the zones at its ends if they differ."""
+    """Return the finding for a failed link between two sides that both reach a third member.
+
+    The sides are named by their members, and also by their zones if each has one of its own.
+    """
     tie = evidence.tie
     symptom = SYMPTOMS[Check.LINE_CUT]
-    ends = [some(sorted(side)) for side in tie]
-    zones = [{each.zone for each in evidence.members if each.name in side} for side in tie]
-    if zones[0] != zones[1] and all(len(each) == 1 and all(each) for each in zones):
-        ends = [f"{zone} ({names})" for (zone,), names in zip(zones, ends, strict=True)]
+    # Both lists have the winning side first, and the losing side second.
+    side_names = [some(sorted(side)) for side in tie]
+    zones = [{member.zone for member in evidence.members if member.name in side} for side in tie]
+    if zones[0] != zones[1] and all(
+        len(side_zones) == 1 and all(side_zones) for side_zones in zones
+    ):
+        side_names = [f"{zone} ({names})" for (zone,), names in zip(zones, side_names, strict=True)]
+
     if evidence.is_tie_broken:
-        effect = f"the majority goes on without {ends[1]}"
+        effect = f"the majority goes on without {side_names[1]}"
     else:
         effect = "the two sides cannot agree on new sessions"
     finding = SICK(
         severity=symptom.severity,
         members=" ".join(sorted(tie.winners | tie.losers)),
         part=symptom.part,
-        symptom=symptom.text.format(ends=" and ".join(sorted(ends))),
+        symptom=symptom.text.format(ends=" and ".join(sorted(side_names))),
         explanation=f"{effect}; {symptom.remedy}",
     )
     return finding if evidence.is_tie_broken else finding._replace(after_s=CONFIRMED_S)
 
 
 def _is_about(finding: Finding, diagnosis: Diagnosis) -> bool:
+    """Return whether `finding` concerns the same backend, pool or disk as `diagnosis`."""
     pool = finding.about.get("pool")
     backend = finding.about.get("backend")
     if diagnosis.check is Check.BACKEND:
+        # The subject has the form `POOL/NAME at ADDRESS`.
         return diagnosis.subject.startswith(f"{pool}/{backend} ")
     return diagnosis.subject == pool or finding.kind == "disk"
 
 
 def _paired(diagnoses: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
-    """Yield the diagnoses, merging those of two members that merely cannot reach each other."""
-    unsure: dict[tuple[Check, str], list[Diagnosis]] = {}
-    for each in diagnoses:
-        if RULES[each.check].is_shown_unproven and not each.given_up:
-            unsure.setdefault((each.check, each.subject), []).append(each)
+    """Yield the diagnoses, merging those of two members that merely cannot reach each other.
+
+    Some checks are reported even if no member passes them. If exactly two members fail such a
+    check, and have given up no duty for it, they get one diagnosis for the path between them.
+    """
+    mergeable: dict[tuple[Check, str], list[Diagnosis]] = {}
+    for diagnosis in diagnoses:
+        if RULES[diagnosis.check].is_shown_unproven and not diagnosis.given_up:
+            mergeable.setdefault((diagnosis.check, diagnosis.subject), []).append(diagnosis)
         else:
-            yield each
-    for alike in unsure.values():
-        match sorted({name for each in alike for name in each.members}):
-            case one, other:
-                yield alike[0]._replace(members=(one, other))
+            yield diagnosis
+    for group in mergeable.values():
+        match sorted({name for diagnosis in group for name in diagnosis.members}):
+            case first_member, second_member:
+                yield group[0]._replace(members=(first_member, second_member))
             case _:
-                yield from alike
+                yield from group
 
 
 def _by_part(diagnoses: Iterable[Diagnosis]) -> Iterator[list[Diagnosis]]:
-    """Yield the diagnoses of each part of each machine, the most telling one first."""
-    order = list(SYMPTOMS)
-    parts: dict[tuple[str, ...], list[Diagnosis]] = {}
-    for each in sorted(diagnoses, key=lambda it: (it.is_over, order.index(it.check), it.subject)):
-        parts.setdefault((*each.members, SYMPTOMS[each.check].part), []).append(each)
-    yield from parts.values()
+    """Yield the diagnoses in groups, one for each component of each member or network path.
+
+    Within a group, current faults come before those that are over, in the order of `SYMPTOMS`.
+    """
+    ranked_checks = list(SYMPTOMS)
+    groups: dict[tuple[str, ...], list[Diagnosis]] = {}
+    for diagnosis in sorted(
+        diagnoses, key=lambda d: (d.is_over, ranked_checks.index(d.check), d.subject)
+    ):
+        groups.setdefault((*diagnosis.members, SYMPTOMS[diagnosis.check].part), []).append(
+            diagnosis
+        )
+    yield from groups.values()
 
 
 def _stands_out(diagnosis: Diagnosis, evidence: Evidence) -> bool:
-    """Return whether its members are alive, and the fault is serious or not common to all."""
-    alive = {each.name: each for each in evidence.members if each.state == "alive"}
+    """Return whether a diagnosis deserves an alert.
+
+    It does if its members are alive, and the fault is either serious or not common to all members.
+    A fault is serious if it has cost duties, lies between two members, or is an error.
+    """
+    alive = {member.name: member for member in evidence.members if member.state == "alive"}
     if not alive.keys() >= set(diagnosis.members):
         return False
-    if diagnosis.given_up or diagnosis.members[1:] or SYMPTOMS[diagnosis.check].severity == ERROR:
+    is_serious = (
+        diagnosis.given_up or diagnosis.members[1:] or SYMPTOMS[diagnosis.check].severity == ERROR
+    )
+    if is_serious:
         return True
-    for each in evidence.diagnoses:
-        if (each.check, each.subject) == (diagnosis.check, diagnosis.subject) and not each.is_over:
-            alive.pop(each.members[0], None)
-    return any(not each.witness for each in alive.values())
+
+    # Remove the members that have the same fault, and see whether one that serves clients is left.
+    for other in evidence.diagnoses:
+        if (other.check, other.subject) == (
+            diagnosis.check,
+            diagnosis.subject,
+        ) and not other.is_over:
+            alive.pop(other.members[0], None)
+    return any(not member.witness for member in alive.values())
 
 
-def _finding(alike: Sequence[Diagnosis], symptom: Symptom | None = None) -> Finding:
-    worst = alike[0]
+def _finding(group: Sequence[Diagnosis], symptom: Symptom | None = None) -> Finding:
+    """Return one finding for a `group` of diagnoses, of which the first is the worst.
+
+    It has the wording of that diagnosis, unless `symptom` gives another.
+    """
+    worst = group[0]
     symptom = symptom or SYMPTOMS[worst.check]
     member = " or ".join(worst.members)
     is_path = len(worst.members) > 1
-    given_up = reduce(or_, (each.given_up for each in alike), NO_DUTY)
-    ends = " and ".join(worst.members) if is_path else f"{member} and the other members"
-    same = (it for it in alike if (it.check, it.is_over) == (worst.check, worst.is_over))
+    given_up = reduce(or_, (diagnosis.given_up for diagnosis in group), NO_DUTY)
+    path_ends = " and ".join(worst.members) if is_path else f"{member} and the other members"
+    same_check = (
+        other for other in group if (other.check, other.is_over) == (worst.check, worst.is_over)
+    )
     text = symptom.text.format(
         member=member,
-        ends=ends,
-        subjects=some([each.subject for each in same]),
+        ends=path_ends,
+        subjects=some([diagnosis.subject for diagnosis in same_check]),
     )
+
     if worst.is_over:
         clauses = [f'the trouble was "{text}"', _effect(given_up, is_path=is_path)]
-        subject = f"The network between {ends}" if is_path else f"Member {member}"
+        subject = f"The network between {path_ends}" if is_path else f"Member {member}"
         text = f"{subject} has recovered; duties return after a waiting time"
     else:
-        measure = symptom.measure.format(worst.amount) if worst.amount else ""
-        clauses = [measure, worst.detail, _effect(given_up, is_path=is_path), symptom.remedy]
+        measurement = symptom.measure.format(worst.amount) if worst.amount else ""
+        clauses = [measurement, worst.detail, _effect(given_up, is_path=is_path), symptom.remedy]
     return SICK(
         severity=WARNING if worst.is_over else symptom.severity,
         member="" if is_path else member,
@@ -310,12 +378,16 @@ def _finding(alike: Sequence[Diagnosis], symptom: Symptom | None = None) -> Find
 
 
 def _effect(given_up: Duty, *, is_path: bool) -> str:
+    """Return the clause that says which duties have moved to other members.
+
+    `is_path` is true if the fault lies on the network path between two members.
+    """
     if is_path:
         effect = "one of them has given up duties" if given_up else "both keep their duties"
         return f"either end may be at fault, and {effect}"
     if not given_up:
         return "it keeps its duties"
     if Duty.SLOTS in given_up:
-        given_up &= ~Duty.AWAITED  # It would say nearly the same.
-    *first, last = (words for duty, words in TAKEN_OVER.items() if duty in given_up)
+        given_up &= ~Duty.AWAITED  # Its phrase says nearly the same as that of `SLOTS`.
+    *first, last = (phrase for duty, phrase in TAKEN_OVER.items() if duty in given_up)
     return "the others " + " and ".join(filter(None, (", ".join(first), last)))

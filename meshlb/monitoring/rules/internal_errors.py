@@ -1,4 +1,4 @@
-"""The rule for findings about bugs that the node has survived; see `logs.bugs`."""
+"""The monitoring rule for bugs that the node has survived; see `logs.bugs`."""
 
 import time
 from collections.abc import Iterable, Iterator
@@ -8,7 +8,7 @@ from meshlb.logs.bugs import Bug
 from meshlb.monitoring.findings.finding import WARNING, Finding, FindingType
 
 SHOWN_S: Final = 24 * 3_600.0
-"""How long a finding outlasts its latest error, so that one of the night is seen in the morning."""
+"""How long a finding outlasts its latest error, so that an error at night is seen next morning."""
 
 INTERNAL_ERROR: Final = FindingType(
     "internal_error",
@@ -21,10 +21,15 @@ INTERNAL_ERROR: Final = FindingType(
 
 
 def of_bugs(bugs: Iterable[Bug]) -> Iterator[Finding]:
-    """Yield a finding for each part that has failed recently; `bugs` has the latest last."""
+    """Yield a finding for each part of the program that has hit a bug recently.
+
+    `bugs` must be in order of time, with the latest last.
+    """
     by_part: dict[str, list[Bug]] = {}
     for bug in bugs:
         if time.monotonic() - bug.last_at < SHOWN_S:
             by_part.setdefault(bug.part, []).append(bug)
-    for part, its in by_part.items():
-        yield INTERNAL_ERROR(part=part, error=its[-1].error, times=sum(it.times for it in its))
+    for part, part_bugs in by_part.items():
+        yield INTERNAL_ERROR(
+            part=part, error=part_bugs[-1].error, times=sum(bug.times for bug in part_bugs)
+        )

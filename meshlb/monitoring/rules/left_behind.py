@@ -1,11 +1,12 @@
 """Warns of overrides that are still in force although probably nobody wants them any more.
 
-An *override* is a state or weight that is set at run time, in place of the configured one. Suppose
-a rollout drains web1 and is then killed: web1 stays out of service, and no health check says so.
+An override is a state or weight that is set at run time, in place of the configured one. Suppose a
+rollout drains web1 and is then killed: web1 stays out of service, and no health check says so.
 
 An operator's own override is intended, and is not reported. These rules report an override that a
-rollout or a drill has failed to undo, including the weight of an unwatched canary. They also report
-an override that a new machine may have inherited by reusing a backend's name.
+rollout or a drill (a failure test) has failed to undo, including the weight of a canary pool that
+no rollout watches any more. They also report an override that a new machine may have inherited by
+reusing a backend's name.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -21,6 +22,7 @@ from meshlb.views import iso_time
 from meshlb.wire.messages import BackendOverride
 
 ROLLOUT: Final = Setting("rollout", RolloutRecord)
+"""The cluster-wide record, one for each pool, in which a rollout or drill notes its changes."""
 
 LEFT_OUT: Final = FindingType(
     "left_behind",
@@ -47,57 +49,76 @@ UNWATCHED: Final = FindingType(
 
 
 class LeftBehind:
-    """Compares the records of commands with the overrides in force."""
+    """Compares the records of rollouts and drills with the overrides that are in force."""
 
     def __init__(self, overrides: Overrides, pools: Callable[[], Mapping[PoolName, Pool]]) -> None:
         self._overrides = overrides
         self._pools = pools
         self._seen_at: dict[tuple[str, int], float] = {}
+        """The uptime at which each revision of a record was first seen, by (pool, timestamp).
+
+        A running command keeps rewriting its record, so an old revision means that it has died.
+        """
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
-        """Yield the overrides left by rollouts and drills that have ended or stopped renewing."""
+        """Yield findings for inherited overrides, and for those of ended rollouts and drills."""
         now: float = evidence.status.uptime_s
-        seen_at = self._seen_at
+        previously_seen_at = self._seen_at
         self._seen_at = {}
-        held: set[tuple[str, str]] = set()
-        for override in self._overrides.settings(ROLLOUT):
-            pool = PoolName(override.scope)
-            record = ROLLOUT.value_of(override) or RolloutRecord()
-            revision = (pool, override.stamp_ms)
+        # The (pool, backend) pairs whose overrides are known to come from a rollout or a drill.
+        accounted_for: set[tuple[str, str]] = set()
+        for stored_record in self._overrides.settings(ROLLOUT):
+            pool = PoolName(stored_record.scope)
+            record = ROLLOUT.value_of(stored_record) or RolloutRecord()
+            revision = (pool, stored_record.stamp_ms)
             progress = progress_in(record._asdict())
-            self._seen_at[revision] = seen_at.get(revision, now)
+            self._seen_at[revision] = previously_seen_at.get(revision, now)
             is_running = progress.process and now - self._seen_at[revision] < LEASE_S
             if is_running:
-                held.update((pool, name) for name in progress.held)
-            if is_running or (known := self._pools().get(pool)) is None:
+                accounted_for.update((pool, name) for name in progress.held)
+            if is_running or (current_pool := self._pools().get(pool)) is None:
                 continue
-            for name, ours in progress.held.items():
+
+            for name, recorded_marks in progress.held.items():
                 latest = self._overrides.latest(pool, BackendName(name))
-                if latest is None or latest.state is BackendState.UP or name not in known.backends:
+                if (
+                    latest is None
+                    or latest.state is BackendState.UP
+                    or name not in current_pool.backends
+                ):
                     continue
-                if {latest.state, iso_time(latest.stamp_ms / 1000)} & {*ours}:
-                    held.add((pool, name))
-                    tool = "drill" if DRILL in ours else "rollout"
+                # The command records the state while it sets an override, and then the override's
+                # timestamp. If neither matches, the override in force is somebody else's.
+                if {latest.state, iso_time(latest.stamp_ms / 1000)} & {*recorded_marks}:
+                    accounted_for.add((pool, name))
+                    tool = "drill" if DRILL in recorded_marks else "rollout"
                     yield LEFT_OUT(tool=tool, pool=pool, backend=name)
+
             # A command that was killed may have set the weights just after its last record.
-            until = iso_time(override.stamp_ms / 1000 + LEASE_S * bool(progress.process))
-            if progress.plan and progress.weights and _has_share(evidence, pool, set_before=until):
+            until = iso_time(stored_record.stamp_ms / 1000 + LEASE_S * bool(progress.process))
+            is_unfinished_canary = progress.plan and progress.weights
+            if is_unfinished_canary and _has_share(evidence, pool, set_before=until):
                 yield UNWATCHED(pool=pool)
-        yield from self._inherited(but=held)
+
+        yield from self._inherited(but=accounted_for)
 
     def _inherited(self, *, but: set[tuple[str, str]]) -> Iterator[Finding]:
+        """Yield findings for overrides of backends that may be other machines by now."""
         for override in self._overrides.inherited():
             pool, backend = target_of(override)[-2:]
             if (pool, backend) not in but:
                 is_state = isinstance(override, BackendOverride)
-                order, undo = ("state", "ready") if is_state else ("weight", "weight --reset")
-                yield INHERITED(pool=pool, backend=backend, order=order, undo=undo)
+                override_kind, undo_command = (
+                    ("state", "ready") if is_state else ("weight", "weight --reset")
+                )
+                yield INHERITED(pool=pool, backend=backend, order=override_kind, undo=undo_command)
 
 
 def _has_share(evidence: Evidence, pool: str, *, set_before: str) -> bool:
+    """Return whether an override from `set_before` or earlier gives `pool` weight in a split."""
     return any(
-        each.name == pool and each.weight
+        split_pool.name == pool and split_pool.weight
         for split in evidence.status.splits
         if split.routes and split.override and split.override.at <= set_before
-        for each in split.pools
+        for split_pool in split.pools
     )

@@ -1,4 +1,7 @@
-"""The rules for findings about members and their clocks."""
+"""The monitoring rules for missing cluster members, address conflicts and clock skew.
+
+A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
+"""
 
 import statistics
 from collections.abc import Iterator
@@ -9,13 +12,13 @@ from meshlb.monitoring.rules.evidence import Evidence
 from meshlb.views import iso_time
 
 REFUTED_WITHIN_S: Final = 3.0
-"""A younger suspicion is not a finding: a member that is being upgraded may miss a probe."""
+"""How long a member must be suspect to be reported; during an upgrade it may miss a probe."""
 
 CLOCK_WRONG_S: Final = 10.0
-"""The clock skew that is reported. A smaller one may be just a busy node's late report."""
+"""The clock skew above which a warning is given. Less may be just a busy node's late report."""
 
 CLOCKS_TO_COMPARE: Final = 2
-"""With only this many clocks, it is impossible to tell which one is wrong."""
+"""The fewest clocks that can be compared. With just two, nobody can tell which one is wrong."""
 
 CLOCK_REMEDY: Final = (
     "check with `timedatectl` that the clock is synchronised; if not, `apt install chrony`"
@@ -57,16 +60,20 @@ CLOCKS_DIFFER: Final = FindingType(
 
 
 def of_members(evidence: Evidence) -> Iterator[Finding]:
-    """Yield missing members, a lost majority and address conflicts."""
+    """Yield findings for missing members, a lost majority and conflicts of floating addresses."""
     status = evidence.status
-    unmet = ", ".join(status.unmet)
+    silent_addresses = ", ".join(status.unmet)  # The addresses in `cluster.join` without a node.
     if not status.quorate:
-        reason = status.minority or (f"no node answered at {unmet}" if unmet else "")
+        reason = status.minority or (
+            f"no node answered at {silent_addresses}" if silent_addresses else ""
+        )
         yield MINORITY(reason=reason, severity=WARNING if evidence.is_joining else ERROR)
     for address in status.unmet:
         yield UNMET(address=address, after_s=0.0 if status.quorate else ONLY_IF_OPEN)
-    for name in sorted({*status.voters} - {each.name for each in evidence.members}):
-        yield DEAD(member=name, after_s=ONLY_IF_OPEN)  # It is no longer in the view.
+
+    # A voter that has dropped out of the member list has not recovered, so keep its alert open.
+    for name in sorted({*status.voters} - {member.name for member in evidence.members}):
+        yield DEAD(member=name, after_s=ONLY_IF_OPEN)
     for member in evidence.members:
         name = member.name
         since = iso_time(evidence.now - member.for_s)
@@ -74,29 +81,39 @@ def of_members(evidence: Evidence) -> Iterator[Finding]:
             yield DEAD(member=name, since=since)
         elif member.state == "suspect" and member.for_s >= REFUTED_WITHIN_S:
             yield SUSPECT(member=name, since=since)
-    for address, known in status.addresses.items():
-        if known.also_at:
-            yield ADDRESS_CONFLICT(address=address, mac=known.also_at)
-        if known.permanent_at:
-            yield PERMANENT_ADDRESS(address=address, member=known.permanent_at)
+
+    for address, floating in status.addresses.items():
+        if floating.also_at:
+            yield ADDRESS_CONFLICT(address=address, mac=floating.also_at)
+        if floating.permanent_at:
+            yield PERMANENT_ADDRESS(address=address, member=floating.permanent_at)
 
 
-def of_clocks(evidence: Evidence, off_s: float = CLOCK_WRONG_S) -> Iterator[Finding]:
-    """Yield the clocks that are more than `off_s` from most others."""
-    ahead_s = {
-        each.name: each.clock_ahead_s
-        for each in evidence.members
-        if each.state == "alive" and each.clock_ahead_s is not None
+def of_clocks(evidence: Evidence, tolerance_s: float = CLOCK_WRONG_S) -> Iterator[Finding]:
+    """Yield findings for the clocks that are more than `tolerance_s` from the members' median."""
+    offsets_s = {
+        member.name: member.clock_ahead_s
+        for member in evidence.members
+        if member.state == "alive" and member.clock_ahead_s is not None
     }
-    if len(ahead_s) < CLOCKS_TO_COMPARE:
+    if len(offsets_s) < CLOCKS_TO_COMPARE:
         return
-    usual_s = statistics.median_low(ahead_s.values())
-    wrong = {name: s - usual_s for name, s in ahead_s.items() if abs(s - usual_s) > off_s}
-    for name, s in wrong.items():
-        if len(ahead_s) == CLOCKS_TO_COMPARE:
-            yield CLOCKS_DIFFER(both=" and ".join(ahead_s), off_s=s)
-            for each in ahead_s:  # A third member may have shown which one is wrong.
-                side = "ahead of" if each == name else "behind"
-                yield WRONG_CLOCK(member=each, off_s=s, side=side, after_s=ONLY_IF_OPEN)
+
+    median_s = statistics.median_low(offsets_s.values())
+    skews_s = {
+        name: offset_s - median_s
+        for name, offset_s in offsets_s.items()
+        if abs(offset_s - median_s) > tolerance_s
+    }
+    for name, skew_s in skews_s.items():
+        if len(offsets_s) == CLOCKS_TO_COMPARE:
+            # The median is the lower of the two offsets, so `name` is the clock that is ahead.
+            yield CLOCKS_DIFFER(both=" and ".join(offsets_s), off_s=skew_s)
+            # A third member may have shown earlier which clock is wrong; keep that alert open.
+            for member_name in offsets_s:
+                side = "ahead of" if member_name == name else "behind"
+                yield WRONG_CLOCK(member=member_name, off_s=skew_s, side=side, after_s=ONLY_IF_OPEN)
         else:
-            yield WRONG_CLOCK(member=name, off_s=abs(s), side="ahead of" if s > 0 else "behind")
+            yield WRONG_CLOCK(
+                member=name, off_s=abs(skew_s), side="ahead of" if skew_s > 0 else "behind"
+            )

@@ -1,6 +1,8 @@
 """Turns the outages that `meshlb.core.monitoring.outages` detects into findings with likely causes.
 
-If clients of pool app get errors, a cause may be a dead backend there, or a reload just before.
+If clients of the pool `app` get errors, a cause may be a dead backend there, or a reload just
+before. An outage has `label_sets`: the combinations of node, listener, route, pool and backend at
+which most of its clients fail.
 """
 
 import re
@@ -16,12 +18,14 @@ from meshlb.text.name_lists import NAMES_SHOWN, some
 from meshlb.views import iso_time
 
 OUTAGES_MAX: Final = 500
-"""The most outages that become findings; each is compared with all other findings."""
+"""The most outages that become findings, because each is compared with all other findings."""
 
 CHANGE_BEFORE_S: Final = 120.0
 """A reload, push, upgrade or override is named if an outage began within this time after it."""
 
 OWN_PORTS: Final = {REDIS_PORT: "the Redis port", NAME_SERVER: "the name server"}
+"""The descriptions of meshlb's own services, by the listener names that their clients count under.
+"""
 
 EXPLAINS: Final = {
     "certificates": {
@@ -36,7 +40,8 @@ EXPLAINS: Final = {
     "members_missing": {Reason.NO_QUORUM},
     "disk": {Reason.DISK_FAILED},
 }
-"""The failure reasons that each kind of finding explains, if it names no pool or listener."""
+"""The failure reasons that each kind of finding explains, if the finding names no pool or listener.
+"""
 
 CLIENTS_FAIL: Final = FindingType(
     "errors",
@@ -48,14 +53,23 @@ CLIENTS_FAIL: Final = FindingType(
 
 
 def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield a finding for each outage, with those of the `others` that may explain it."""
+    """Yield a finding for each outage; its causes are those of `others` that may explain it."""
     for outage in evidence.outages[:OUTAGES_MAX]:
         reasons = "; ".join(map(describe, outage.reasons[:NAMES_SHOWN]))
-        common = _common_labels(outage)
+        common_labels = _common_labels(outage)
         scope = outage.scopes[0]
-        causes = [each.sentence for each in others if _explains(each, outage, evidence)]
-        where = f"; listener {common.listener}" if common.listener and not scope.listener else ""
-        where += f"; backend {common.backend}" if common.backend and not scope.backend else ""
+        causes = [other.sentence for other in others if _explains(other, outage, evidence)]
+        # Name the listener and the backend that all failures share, unless the scope already does.
+        where = (
+            f"; listener {common_labels.listener}"
+            if common_labels.listener and not scope.listener
+            else ""
+        )
+        where += (
+            f"; backend {common_labels.backend}"
+            if common_labels.backend and not scope.backend
+            else ""
+        )
         yield CLIENTS_FAIL(
             severity=WARNING if outage.is_minor else ERROR,
             service="\n".join(outage.service),
@@ -66,32 +80,41 @@ def of_outages(evidence: Evidence, others: Sequence[Finding]) -> Iterator[Findin
             where=where,
             since=iso_time(outage.since),
         )._replace(
-            about={part: name for part, name in common._asdict().items() if name},
+            about={label: name for label, name in common_labels._asdict().items() if name},
             backends=tuple(
-                sorted({(it.pool, it.backend) for it in outage.label_sets if it.backend})
+                sorted(
+                    {
+                        (labels.pool, labels.backend)
+                        for labels in outage.label_sets
+                        if labels.backend
+                    }
+                )
             ),
             causes=(*causes[:NAMES_SHOWN], *_latest_change(evidence, outage)),
         )
 
 
 def _subject(scopes: Sequence[TrafficScope]) -> str:
-    """Return, for instance, "backends s1, s2 of pool app"."""
+    """Return where an outage is, in words such as "backends s1, s2 of pool app"."""
 
-    def named(part: str, given: Sequence[str]) -> str:
-        names = sorted({*given} - {"", EVERY_ROUTE})
-        if part == "listener" and names and names[0] in OWN_PORTS:
+    def describe_label(label: str, values: Sequence[str]) -> str:
+        """Return words such as "backends s1, s2"; empty if no scope names a value."""
+        names = sorted({*values} - {"", EVERY_ROUTE})
+        if label == "listener" and names and names[0] in OWN_PORTS:
             return OWN_PORTS[names[0]]
-        return f"{part}{'s' * (len(names) > 1)} {some(names)}" if names else ""
+        return f"{label}{'s' * (len(names) > 1)} {some(names)}" if names else ""
 
+    # `zip` turns the scopes into one tuple of values for each label.
     node, listener, route, pool, backend = map(
-        named, TrafficScope._fields, zip(*scopes, strict=True)
+        describe_label, TrafficScope._fields, zip(*scopes, strict=True)
     )
+    # The full form is "BACKEND of POOL at ROUTE of LISTENER at NODE"; empty parts are left out.
     groups = ((backend, pool), (route, listener), (node,))
     return " at ".join(filter(None, (" of ".join(filter(None, group)) for group in groups)))
 
 
 def _common_labels(outage: Outage) -> TrafficScope:
-    """Return the listener, route, pool and backend, where all failures have the same one."""
+    """Return the listener, route, pool and backend that all failures share; others are empty."""
     common = (
         names[0] if len({*names}) == 1 else "" for names in zip(*outage.label_sets, strict=True)
     )
@@ -99,21 +122,29 @@ def _common_labels(outage: Outage) -> TrafficScope:
 
 
 def _explains(finding: Finding, outage: Outage, evidence: Evidence) -> bool:
-    if finding.kind in ("redundancy", "limits_near"):  # These have done no harm yet.
+    """Return whether `finding` is a likely cause of `outage`."""
+    if finding.kind in ("redundancy", "limits_near"):  # These early warnings have done no harm yet.
         return False
     if pool := finding.about.get("pool"):
         return any(label_set.pool == pool for label_set in outage.label_sets)
     if listener := finding.about.get("listener"):
         return any(label_set.listener == listener for label_set in outage.label_sets)
+
+    # A finding about the whole node has to be an error that fits the reasons why clients fail.
     reasons = map(Reason.find, outage.reasons[:NAMES_SHOWN])
     if finding.severity != ERROR or EXPLAINS.get(finding.kind, set()).isdisjoint(reasons):
         return False
+    # A certificate also has to be one that the failing listener or pool uses.
     files = (str(file) for label_set in outage.label_sets for file in evidence.tls_files(label_set))
     return finding.kind != "certificates" or finding.about.get("file", "") in files
 
 
 def _touches(difference: str, outage: Outage) -> bool:
-    """Return whether a line of a reload's `changes` is about a listener or pool that fails."""
+    """Return whether a change of the configuration concerns a listener or pool that fails.
+
+    `difference` is a line of a reload's `changes`. It begins with the option's path in the TOML
+    file, such as `pool.app.`.
+    """
     table = difference.partition(".")[0]
     if table in ("listener", "pool"):
         names = (
@@ -121,25 +152,29 @@ def _touches(difference: str, outage: Outage) -> bool:
             for label_set in outage.label_sets
         )
         return any(re.match(rf'{table}\."?{re.escape(name)}"?[.:]', difference) for name in names)
+    # The Redis port and the name server count as the listeners `[redis]` and `[dns]`.
     return f"[{table}]" == outage.service.listener
 
 
 def _latest_change(evidence: Evidence, outage: Outage) -> Iterator[str]:
+    """Yield a sentence about the latest related change shortly before the outage, if any."""
     earliest = iso_time(outage.since - CHANGE_BEFORE_S)
     latest = iso_time(outage.since)
     pools = {label_set.pool for label_set in outage.label_sets}
     for change in reversed(evidence.changes):
         text = change.text
         if isinstance(change.differences, list | tuple):
-            own = [each for each in change.differences if _touches(each, outage)]
-            is_related = bool(own)
-            text = f"A reload changed {', '.join(own)}"
+            related_differences = [
+                difference for difference in change.differences if _touches(difference, outage)
+            ]
+            is_related = bool(related_differences)
+            text = f"A reload changed {', '.join(related_differences)}"
         elif change.pool is not None:
             is_related = change.pool in pools
         elif change.split is not None:
-            splits = (it for it in evidence.status.splits if it.name == change.split)
+            splits = (split for split in evidence.status.splits if split.name == change.split)
             is_related = any(pool.name in pools for split in splits for pool in split.pools)
-        else:
+        else:  # A change such as an upgrade can affect any pool.
             is_related = True
         if is_related and earliest <= change.at <= latest:
             yield f"Shortly before: {text}"

@@ -1,6 +1,9 @@
-"""The rules for findings about what will fail next: limits that are near, and lost redundancy.
+"""The monitoring rules that give early warnings: of limits that are near, and of lost redundancy.
 
-Only redundancy lost to failures is reported, not a design without any or an operator's drain.
+Redundancy is reported only if failures have removed it. A design without any, or an operator's
+drain, is not reported.
+
+A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
 """
 
 import os
@@ -16,7 +19,7 @@ LOST_S: Final = 10.0
 """How long redundancy must be lost to be a finding; an upgrade or a join takes less."""
 
 NEAR_SHARE: Final = 0.2
-"""A limit is near once no more than this share of it is left."""
+"""By default, a limit is near once no more than this share of it is left."""
 
 SPACE: Final = "bytes"
 """The value of `Fill.limit` for disk space."""
@@ -24,11 +27,11 @@ SPACE: Final = "bytes"
 DISK_SHARE: Final = 0.1
 DISK_BYTES: Final = 2 << 30
 DISK_INODES: Final = 100_000
-"""A disk is nearly full once it has neither this share nor this amount left."""
+"""The margins of a disk: it is nearly full once neither the share nor the amount is left."""
 
 DOCTOR_SHARE: Final = 0.05
 DOCTOR_BYTES: Final = 1 << 30
-"""`meshlb doctor` warns unless this share and this amount are free; nodes may warn later."""
+"""The free share and amount of disk space that `meshlb doctor` wants; nodes may warn later."""
 
 NEAR_LIMIT: Final = FindingType(
     "limits_near",
@@ -80,15 +83,17 @@ NO_HOLDER: Final = LAST_HOLDER.stage(WARNING, "No node can hold the floating add
 
 
 class Fill(NamedTuple):
-    """The usage of a limited resource, such as 900 `used` of at `most` 1,024 file descriptors."""
+    """How much of a limited resource is in use, such as 900 of 1,024 file descriptors."""
 
     limit: str
+    """What is limited, in words, such as "inodes"."""
     where: str
+    """Whose limit it is, such as "the disk with /var"; may be empty."""
     used: int
     most: int
     remedy: str
     margin: float | None = None
-    """The limit is near if no more than this is left; by default `NEAR_SHARE` of it."""
+    """The remainder at which the limit counts as near; None means `NEAR_SHARE` of the limit."""
 
     def is_near(self, factor: float = 1.0) -> bool:
         """Return whether at most `factor` times the margin is left."""
@@ -96,29 +101,30 @@ class Fill(NamedTuple):
         return self.most > 0 and self.most - self.used <= factor * margin
 
 
-def of_disk(path: Path, about: os.statvfs_result) -> Iterator[Fill]:
-    """Yield the use of space and inodes; what is reserved for root counts as used."""
-    most = about.f_blocks * about.f_frsize
-    free = about.f_bavail * about.f_frsize
-    margin = min(DISK_BYTES, DISK_SHARE * most)
-    yield Fill(SPACE, f"the disk with {path}", most - free, most, "free some space", margin)
-    most = about.f_files
-    free = about.f_favail
-    margin = min(DISK_INODES, DISK_SHARE * most)
-    yield Fill("inodes", f"the disk with {path}", most - free, most, "delete some files", margin)
+def of_disk(path: Path, stats: os.statvfs_result) -> Iterator[Fill]:
+    """Yield the usage of a disk's space and inodes; what is reserved for root counts as used."""
+    total = stats.f_blocks * stats.f_frsize
+    free = stats.f_bavail * stats.f_frsize
+    margin = min(DISK_BYTES, DISK_SHARE * total)
+    yield Fill(SPACE, f"the disk with {path}", total - free, total, "free some space", margin)
+
+    total = stats.f_files
+    free = stats.f_favail
+    margin = min(DISK_INODES, DISK_SHARE * total)
+    yield Fill("inodes", f"the disk with {path}", total - free, total, "delete some files", margin)
 
 
-def as_for_doctor(fill: Fill) -> Fill:
-    """Return `fill` with the margin that `meshlb doctor` wants."""
-    margin = max(DOCTOR_BYTES, DOCTOR_SHARE * fill.most)
-    return fill._replace(margin=margin) if fill.limit == SPACE else fill
+def as_for_doctor(usage: Fill) -> Fill:
+    """Return `usage` with the margin of `meshlb doctor`, if it is about disk space."""
+    margin = max(DOCTOR_BYTES, DOCTOR_SHARE * usage.most)
+    return usage._replace(margin=margin) if usage.limit == SPACE else usage
 
 
-def of_near_limit(fill: Fill, after_s: float = 0.0) -> Finding:
-    """Return the finding about something that is nearly used up."""
-    limit = " of ".join(filter(None, (fill.limit, fill.where)))
+def of_near_limit(usage: Fill, after_s: float = 0.0) -> Finding:
+    """Return the finding for a resource that is nearly used up, to be reported `after_s`."""
+    limit = " of ".join(filter(None, (usage.limit, usage.where)))
     return NEAR_LIMIT(
-        limit=limit, used=fill.used, most=fill.most, remedy=fill.remedy, after_s=after_s
+        limit=limit, used=usage.used, most=usage.most, remedy=usage.remedy, after_s=after_s
     )
 
 
@@ -132,43 +138,71 @@ def of_voters(
 ) -> Iterator[Finding]:
     """Yield findings for live voters that cannot vote, and for a majority with no spare voter.
 
-    The `abstainers` have findings of their own, which say why they do not vote.
+    Args:
+        voters: the members that count towards the majority.
+        live: the members that are running, as far as this node knows.
+        proven: the voters that are known to still have the data that they vote with.
+        after_s: how long a problem must last before it is reported.
+        abstainers: the members that do not vote, and have findings of their own that say why.
+        unconnected: the live members to which this node has no connection.
     """
     live = live.difference(abstainers)
     voting = voters.intersection(live, proven)
     for name in sorted(voters & live - voting):
-        yield (NOT_CONNECTED if name in unconnected else NOT_VOTING)(member=name, after_s=after_s)
+        voter_type = NOT_CONNECTED if name in unconnected else NOT_VOTING
+        yield voter_type(member=name, after_s=after_s)
+
     missing = sorted(voters - voting)
-    spare = len(voting) - majority_of(len(voters))
-    if missing and spare <= 0:
-        finding_type, after_s = (
-            (TOO_FEW_VOTERS, ONLY_IF_OPEN) if spare else (NO_SPARE_VOTER, after_s)
-        )
+    spare_voters = len(voting) - majority_of(len(voters))
+    if missing and spare_voters <= 0:
+        if spare_voters:  # It is negative: the majority is lost, which has its own finding.
+            finding_type = TOO_FEW_VOTERS
+            after_s = ONLY_IF_OPEN
+        else:
+            finding_type = NO_SPARE_VOTER
         yield finding_type(voting=len(voting), voters=len(voters), missing=missing, after_s=after_s)
 
 
 def of_pools(evidence: Evidence) -> Iterator[Finding]:
-    """Yield findings for pools down to one backend or to backups; a standby counts as a spare."""
+    """Yield findings for pools that are down to their last backend, or to their backups.
+
+    A healthy standby counts as a spare backend.
+    """
     for pool, backends in evidence.pools.items():
-        if not (failed := [each for each in backends if each.has_failed]):
+        if not (failed := [backend for backend in backends if backend.has_failed]):
             continue
-        left = [each for each in backends if each.is_wanted and not each.has_failed]
-        names = sorted(each.name for each in failed)
-        if not any(each.is_healthy for each in left):
-            yield NONE_LEFT(pool=pool, failed=names, after_s=ONLY_IF_OPEN)
+        remaining = [
+            backend for backend in backends if backend.is_wanted and not backend.has_failed
+        ]
+        failed_names = sorted(backend.name for backend in failed)
+        if not any(backend.is_healthy for backend in remaining):
+            # A pool that serves nobody has its own finding; see `rules.unserved`.
+            yield NONE_LEFT(pool=pool, failed=failed_names, after_s=ONLY_IF_OPEN)
             continue
-        tier = min(each.backup for each in left)
-        regular = [each for each in failed if each.backup < tier]
-        if lost := (failed if len(left) == 1 else regular):
-            is_routine = all(each.is_excused for each in lost)
+
+        # The pool runs on its backups if a backend of a lower tier than the active one has failed.
+        active_tier = min(backend.backup for backend in remaining)
+        failed_preferred = [backend for backend in failed if backend.backup < active_tier]
+        lost = failed if len(remaining) == 1 else failed_preferred
+        if lost:
+            is_routine = all(backend.is_excused for backend in lost)
             after_s = ONLY_IF_OPEN if is_routine else max(LOST_S, lost[0].role_known_s)
-            finding_type = ON_BACKUPS if regular else LAST_BACKEND
-            yield finding_type(pool=pool, left=left[0].name, failed=names, after_s=after_s)
+            finding_type = ON_BACKUPS if failed_preferred else LAST_BACKEND
+            yield finding_type(
+                pool=pool, left=remaining[0].name, failed=failed_names, after_s=after_s
+            )
 
 
-def of_address(address: str, able: Collection[str], failures: Sequence[str]) -> Iterator[Finding]:
-    """Yield a finding if failures leave at most one node that can hold a floating address."""
-    if len(able) == 1 and failures:
-        yield LAST_HOLDER(address=address, able=min(able), why="; ".join(failures), after_s=LOST_S)
-    elif not able:
+def of_address(
+    address: str, candidates: Collection[str], failures: Sequence[str]
+) -> Iterator[Finding]:
+    """Yield a finding if failures leave at most one node that can hold a floating address.
+
+    `candidates` are the nodes that can still hold it, and `failures` say why others cannot.
+    """
+    if len(candidates) == 1 and failures:
+        yield LAST_HOLDER(
+            address=address, able=min(candidates), why="; ".join(failures), after_s=LOST_S
+        )
+    elif not candidates:
         yield NO_HOLDER(address=address, why="; ".join(failures), after_s=ONLY_IF_OPEN)

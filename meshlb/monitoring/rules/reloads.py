@@ -1,4 +1,8 @@
-"""The rules for findings about reloads and upgrades."""
+"""The monitoring rules for reloads, upgrades and the rotation of secrets.
+
+`meshlb keys rotate --stolen` replaces secrets after a theft. It first marks the secrets file with a
+`# Stolen` line, and then adds the new secret.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -52,13 +56,14 @@ ROTATION_FAILED: Final = FindingType(
 
 
 def of_changes(evidence: Evidence) -> Iterator[Finding]:
-    """Yield failed reloads, rotations and upgrades, and differing configurations."""
+    """Yield findings for failed reloads, rotations and upgrades, and differing configurations."""
     config = evidence.status.config
     upgrade = evidence.status.upgrade
     if config.faults:
         yield RELOAD_FAILED(why="; ".join(config.faults), since=config.failed_at)
-    for member, why in config.differing.items():
-        yield OTHER_FILE(member=member, why=why)
+    for member, reason in config.differing.items():
+        yield OTHER_FILE(member=member, why=reason)
+
     if evidence.lacks_new_secret:
         yield LEFTOVER_NOTE(after_s=HALF_WAY_S)
     elif evidence.has_stolen_secrets:
@@ -67,7 +72,8 @@ def of_changes(evidence: Evidence) -> Iterator[Finding]:
         yield REVOKED_CREDENTIAL(credential=file.label, path=str(file.path))
     for credential in config.overdue_rotations:
         yield ROTATION_OVERDUE(credential=credential)
-    for credential, why in config.failed_rotations.items():
-        yield ROTATION_FAILED(credential=credential, why=why)
+    for credential, reason in config.failed_rotations.items():
+        yield ROTATION_FAILED(credential=credential, why=reason)
+
     if upgrade.failed_at:
         yield UPGRADE_FAILED(why=upgrade.reason, since=upgrade.failed_at)

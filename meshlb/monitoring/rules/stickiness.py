@@ -1,4 +1,8 @@
-"""The rules for findings about sticky pools whose sessions do not stick, or are split."""
+"""The monitoring rules for sticky pools whose sessions do not stay on one backend.
+
+A pin is the stick table's entry that binds a session key to a backend. A room is a session whose
+key many clients share, such as a document; it is split if its connections are at several backends.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
@@ -62,22 +66,31 @@ SPLIT_S: Final = 10.0
 """How long connections may be at another backend than their pin, as during `drain --move`."""
 
 NOT_CLOSED_S: Final = 90.0
-"""The same for a rule with `shared`, which closes them but lets a slow gRPC call finish."""
+"""The same limit for a sticky rule with `shared = true`.
+
+Such a rule closes the misplaced connections itself, but lets a slow gRPC call finish.
+"""
 
 
-def of_split_rooms(apart: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Finding]:
-    """Yield a finding for each pool where clients that share a key may be on different backends."""
-    found: dict[str, Finding] = {}
-    for pool, rule, count in apart:
+def of_split_rooms(misplaced: Iterable[tuple[str, KeyRule, int]]) -> Iterator[Finding]:
+    """Yield a finding for each pool where clients that share a key may be on different backends.
+
+    Each item of `misplaced` has a pool, a sticky rule, and the number of its connections that are
+    at another backend than their pin.
+    """
+    findings_by_pool: dict[str, Finding] = {}
+    for pool, rule, count in misplaced:
         if rule.is_shared:
-            found[pool] = NOT_CLOSED(pool=pool, count=count, after_s=NOT_CLOSED_S)
-        elif not rule.kind.is_personal:
-            found[pool] = SPLIT(pool=pool, count=count, key=_key_of(rule), after_s=SPLIT_S)
-    yield from found.values()
+            findings_by_pool[pool] = NOT_CLOSED(pool=pool, count=count, after_s=NOT_CLOSED_S)
+        elif not rule.kind.is_personal:  # A key that belongs to one user cannot name a room.
+            findings_by_pool[pool] = SPLIT(
+                pool=pool, count=count, key=_key_of(rule), after_s=SPLIT_S
+            )
+    yield from findings_by_pool.values()
 
 
 def of_stickiness(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
-    """Yield a finding for each pool whose check has found a fault."""
+    """Yield a finding for each pool whose traffic shows that its sticky rule does not work."""
     for pool, check in checks.items():
         if check.fault is not None:
             keys = [_key_of(rule) for rule in check.rules]
@@ -85,10 +98,11 @@ def of_stickiness(checks: Mapping[str, RuleCheck]) -> Iterator[Finding]:
 
 
 def of_duplicate_ids(counts: Mapping[str, int]) -> Iterator[Finding]:
-    """Yield a finding for each pool in which a rule with `learn` got an id from two backends."""
+    """Yield a finding for each pool where a `learn` rule got one session id from two backends."""
     for pool, count in counts.items():
         yield DUPLICATE_IDS(pool=pool, count=count)
 
 
 def _key_of(rule: KeyRule) -> str:
+    """Return what a sticky rule uses as the session key, such as the name of a cookie."""
     return rule.kind.described_as or rule.name

@@ -1,4 +1,7 @@
-"""The rules for findings about the disk."""
+"""The monitoring rules for data that a node cannot save, or has lost.
+
+"Values" are the replicated data, mostly of Redis clients, on which the members vote.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -35,18 +38,20 @@ SET_ASIDE: Final = FindingType(
 
 
 def of_storage(evidence: Evidence) -> Iterator[Finding]:
-    """Yield what cannot be saved, was missed, or was damaged."""
-    store = evidence.status.store
+    """Yield findings for data that cannot be saved, missed writes, and damaged stores."""
+    pin_store = evidence.status.store
     values = evidence.status.values
-    if not store.written:
-        yield PINS(reason=store.reason, waiting=store.waiting)
-    after_s = 0.0
+    if not pin_store.written:
+        yield PINS(reason=pin_store.reason, waiting=pin_store.waiting)
+
+    votes_after_s = 0.0
     if values is not None and not values.written:
         yield VALUES(reason=values.reason)
-        after_s = ONLY_IF_OPEN
+        # That finding says that the node does not vote, so unsaved votes need no new alert.
+        votes_after_s = ONLY_IF_OPEN
     if values is not None and evidence.awaited_voters:
         yield MISSED_WRITES(voters=", ".join(evidence.awaited_voters))
     if evidence.votes_unsaved:
-        yield VOTES(reason=evidence.votes_unsaved, after_s=after_s)
+        yield VOTES(reason=evidence.votes_unsaved, after_s=votes_after_s)
     if evidence.unusable_stores:
         yield SET_ASIDE(files=list(evidence.unusable_stores))

@@ -1,4 +1,7 @@
-"""The rules for findings about what clients get."""
+"""The monitoring rules for problems that clients notice: no service, and limits that are reached.
+
+A finding with `after_s=ONLY_IF_OPEN` raises no new alert, but keeps an open one from ending.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -14,37 +17,46 @@ LIMIT_REACHED: Final = FindingType(
 )
 PINS_CROWDED: Final = "pins before unknown keys give way"
 PINS_AT_BOUND: Final = "pins that the disk has room for"
+"""The names of the two limits on the stick table's size, as operators see them."""
 PIN_LIMIT_REACHED: Final = FindingType(
     "limits_reached", WARNING, "{limit}", text=LIMIT_REACHED.text, detail="{beyond}"
 )
-"""The finding for the two pin limits. They vary with free disk space, so its id omits the value."""
+"""The finding for these two limits. They vary with free disk space, so its id omits the value."""
 OF_FLOWS: Final = {"protocol": "udp"}
-"""What the `about` of a limit on UDP flows has, in addition to the listener."""
+"""The entry that marks a limit on UDP flows in `LimitView.about`, next to the listener."""
 
 
 def of_clients(evidence: Evidence) -> Iterator[Finding]:
-    """Yield what keeps clients from being served."""
+    """Yield findings for unserved clients, a node that is not ready, and limits reached."""
     status = evidence.status
-    failing = {outage.service.listener for outage in evidence.outages}
+    failing_listeners = {outage.service.listener for outage in evidence.outages}
     for finding in evidence.unserved:
         finding_type = finding.wording.finding_type
         pool = finding.about.get("pool")
         if evidence.is_joining and finding_type in (STRICT, NO_HOLDER):
+            # Both are normal until a starting node has met the majority.
             yield finding._replace(severity=WARNING)
-        elif finding_type is not UNROUTED or finding.about.get("listener") in failing:
+        elif finding_type is not UNROUTED or finding.about.get("listener") in failing_listeners:
+            # Scanners cause unrouted requests too, so those are reported only in an outage.
             yield finding
+        # A full pool has not recovered if it now has no usable backend, so keep that alert open.
         if pool and finding_type not in (None, POOL_FULL):
             yield NO_ROOM(pool=pool, after_s=ONLY_IF_OPEN)
+
     if not status.ready:
-        is_sick = any(  # Then another finding already says why.
-            each.members == (status.node,) and Duty.REDIS in each.given_up and not each.is_over
-            for each in evidence.diagnoses
+        # If a fault has made this node give up its Redis clients, another finding already says why.
+        is_sick = any(
+            diagnosis.members == (status.node,)
+            and Duty.REDIS in diagnosis.given_up
+            and not diagnosis.is_over
+            for diagnosis in evidence.diagnoses
         )
         yield NOT_READY(reason=status.reason, after_s=ONLY_IF_OPEN if is_sick else 0.0)
-    for each in status.limits:
-        limit = " of ".join(filter(None, (each.limit, each.where)))
+
+    for limit in status.limits:
+        limit_name = " of ".join(filter(None, (limit.limit, limit.where)))
         finding_type = (
-            PIN_LIMIT_REACHED if limit in (PINS_CROWDED, PINS_AT_BOUND) else LIMIT_REACHED
+            PIN_LIMIT_REACHED if limit_name in (PINS_CROWDED, PINS_AT_BOUND) else LIMIT_REACHED
         )
-        about: Fields = each.about
-        yield finding_type(limit=limit, most=each.most, beyond=each.beyond, **about)
+        about: Fields = limit.about
+        yield finding_type(limit=limit_name, most=limit.most, beyond=limit.beyond, **about)

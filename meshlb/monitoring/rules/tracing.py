@@ -1,4 +1,4 @@
-"""The rule for findings about spans that are not exported as configured."""
+"""The monitoring rule for OpenTelemetry spans that are not exported as configured."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final
@@ -13,9 +13,12 @@ UNUSABLE: Final = FindingType(
 )
 
 
-def of_tracing(listeners: Iterable[ListenerSettings], failure: str) -> Iterator[Finding]:
-    """Yield the environment variables of OpenTelemetry that cannot be used."""
+def of_tracing(listeners: Iterable[ListenerSettings], exporter_error: str) -> Iterator[Finding]:
+    """Yield findings for the environment variables of OpenTelemetry that cannot be used.
+
+    `exporter_error` says why a span exporter could not be started; it is empty if all could.
+    """
     for variable, reason in faults_of_variables(listeners):
         yield IGNORED(variable=variable, reason=reason)
-    if failure:
-        yield UNUSABLE(reason=failure)
+    if exporter_error:
+        yield UNUSABLE(reason=exporter_error)

@@ -1,4 +1,7 @@
-"""The rule for pools with `transparent` whose backends see the node's address all the same."""
+"""The monitoring rule for transparent proxying that does not work.
+
+With `transparent`, a pool's backends should see the client's address instead of the node's.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Final

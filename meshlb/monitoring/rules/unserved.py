@@ -71,7 +71,9 @@ UNROUTED: Final = FindingType(
     "No client is served by listener {listener}",
     detail="no route matches their requests; {count:,} {requests} got 404, none was routed",
 )
-"""This is reported only in an outage, because scanners cause it."""
+"""The finding for a listener whose requests match no route. Scanners cause that too, so it is
+reported only in an outage.
+"""
 ADDRESS_ABSENT: Final = FindingType(
     "address_absent",
     ERROR,
@@ -88,28 +90,45 @@ def why_pool(
     discovery: DiscoveryView | None,
     protocols: Collection[str] = (),
 ) -> Finding | None:
-    """Return why requests for the pool fail or are queued; None if they are not.
+    """Return a finding that says why the pool's requests fail or are queued; None if they are not.
 
-    The `protocols` of the listeners that use the pool decide what its clients notice.
+    Args:
+        name: the name of the pool.
+        settings: its configuration.
+        backends: its backends.
+        discovery: the state of its service discovery, if it has any.
+        protocols: the protocols of the listeners that use it, which decide what clients notice.
     """
     effect = _effect_on_clients(protocols)
-    up = [backend for backend in backends if backend.state is BackendState.UP]
-    if up and not any(backend.weight for backend in up):
+    up_backends = [backend for backend in backends if backend.state is BackendState.UP]
+    if up_backends and not any(backend.weight for backend in up_backends):
         return WEIGHTLESS(pool=name, effect=effect, why="")
-    up = [backend for backend in up if backend.weight]
-    if up:
+
+    up_backends = [backend for backend in up_backends if backend.weight]
+    if up_backends:
+        # The figures "elsewhere" are those of the other nodes.
         waiting = sum(backend.waiting + backend.waiting_elsewhere for backend in backends)
-        taken = [backend.connections + backend.connections_elsewhere for backend in up]
-        most = settings.max_connections
-        if most is None or min(taken) < most or not (waiting or settings.queue_timeout_s == 0):
+        connection_counts = [
+            backend.connections + backend.connections_elsewhere for backend in up_backends
+        ]
+        max_connections = settings.max_connections
+        # The pool is full if every backend is at the limit, and requests wait or may not queue.
+        if (
+            max_connections is None
+            or min(connection_counts) < max_connections
+            or not (waiting or settings.queue_timeout_s == 0)
+        ):
             return None
-        return POOL_FULL(pool=name, taken=sum(taken), waiting=waiting)
+        return POOL_FULL(pool=name, taken=sum(connection_counts), waiting=waiting)
+
     if not backends:
         source = "" if discovery is None else f"{discovery.source} resolves to no address"
         if discovery is not None and discovery.source.startswith("k8s:"):
             source = f"{discovery.source} has no pod that is ready"
         fault = f" ({discovery.reason})" if discovery is not None and discovery.reason else ""
         return EMPTY(pool=name, effect=effect, why=source + fault)
+
+    # The pool has backends, but none is up.
     states = [_describe(backend) for backend in backends[:BACKENDS_NAMED_MAX]]
     if len(backends) > len(states):
         states.append(f"and {len(backends) - len(states):,} more are not up either")
@@ -121,14 +140,15 @@ def why_pool(
 
 def protocols_by_pool(listeners: Iterable["ListenerSettings"]) -> dict[str, set[str]]:
     """Return the protocols of the listeners that use each pool."""
-    found: dict[str, set[str]] = {}
+    protocols: dict[str, set[str]] = {}
     for listener in listeners:
         for pool in listener.pools:
-            found.setdefault(pool, set()).add(listener.protocol)
-    return found
+            protocols.setdefault(pool, set()).add(listener.protocol)
+    return protocols
 
 
 def _effect_on_clients(protocols: Collection[str]) -> str:
+    """Return words such as "get 503", which complete "so clients ..."."""
     effects = [effect for protocol, effect in _EFFECTS.items() if protocol in protocols]
     return " or ".join(effects) or _HTTP_EFFECT
 
@@ -148,17 +168,18 @@ def full_listeners(
         processes: the number of processes that accept clients; a listener is full only if all are.
         descriptors: the limit on open files of each process.
     """
-    found = {}
-    for name, each in listeners.items():
-        if each.full_by_limit + each.full_by_descriptors < processes:
+    reasons = {}
+    for name, counters in listeners.items():
+        # Each of these two counters is a number of processes that cannot accept clients.
+        if counters.full_by_limit + counters.full_by_descriptors < processes:
             continue
-        found[name] = (
+        reasons[name] = (
             f"the node has run out of file descriptors, at its limit of {descriptors:,} open files;"
             " raise the limit (`ulimit -Hn`, LimitNOFILE= of systemd)"
-            if each.full_by_descriptors
+            if counters.full_by_descriptors
             else "it has as many connections as `max_connections` allows"
         )
-    return found
+    return reasons
 
 
 def why_node(
@@ -169,21 +190,21 @@ def why_node(
     unrouted: Mapping[str, int],
     full: Mapping[str, str] = MappingProxyType({}),
 ) -> Iterator[Finding]:
-    """Yield the reasons why clients do not reach a pool, or cannot start a session there.
+    """Yield findings that say why clients do not reach a pool, or cannot start a session there.
 
     Args:
         is_strict: whether `mode = "strict"` refuses new sessions now, as the node is in a minority.
         minority: why the node is in a minority.
         addresses: the floating addresses.
-        unrouted: see `Traffic.unrouted`.
+        unrouted: the number of recent requests of each listener at which none matched a route.
         full: the listeners that accept no new clients, each with the reason; see `full_listeners`.
     """
     if is_strict:
         yield STRICT(why=minority)
-    for address, known in addresses.items():
-        # A permanent address has its own finding.
-        if known.holder is None and not known.permanent_at:
-            reason = f"; this node cannot take it: {known.why_not}" if known.why_not else ""
+    for address, floating in addresses.items():
+        # An address that is permanently configured on a member's machine has its own finding.
+        if floating.holder is None and not floating.permanent_at:
+            reason = f"; this node cannot take it: {floating.why_not}" if floating.why_not else ""
             yield NO_HOLDER(address=address, why=reason)
     for listener, reason in full.items():
         yield LISTENER_FULL(listener=listener, why=reason)
@@ -192,7 +213,10 @@ def why_node(
 
 
 def of_absent_addresses(hosts: Iterable[str], settings: Settings) -> Iterator[Finding]:
-    """Yield a finding for each absent address; a warning if only the admin API is there."""
+    """Yield a finding for each of `hosts`, the configured IP addresses that the machine lacks.
+
+    It is only a warning if nothing but the admin API binds to that address.
+    """
     for host in hosts:
         if binds := {address for address, _ in binds_of(settings) if address.host == host}:
             severity = WARNING if binds == {settings.admin.bind} else ERROR
