@@ -34,9 +34,9 @@ HISTORY_MAX: Final = 200
 TEXT_CHARACTERS_MAX: Final = 500
 MESSAGE_BYTES_MAX: Final = 16_384
 OUTBOX_MAX: Final = 256
-"""The most messages that wait for a slow visitor, who is disconnected beyond that."""
+"""The number of messages that may be queued for a slow visitor, who is disconnected beyond that."""
 VISITORS_MAX: Final = 10_000
-"""The most visitors that are remembered; beyond that the one silent for longest is forgotten."""
+"""The number of visitors that are remembered; the one who has been silent longest is evicted."""
 VISITOR_COOKIE: Final = "visitor"
 
 Message = dict[str, Any]
@@ -58,7 +58,7 @@ class ChatRoom:
         """A random id, by which clients notice that this backend has restarted."""
         self.nodes = nodes
         self.secure_nodes = secure_nodes or {}
-        """The nodes' TLS addresses; a page that was loaded by TLS may connect to no others."""
+        """The nodes' TLS addresses, by name. A page that was loaded over TLS may use only these."""
         self.history: deque[Message] = deque(maxlen=HISTORY_MAX)
         self.said: dict[str, int] = {}
         """How many messages of each visitor this process has received."""
@@ -70,7 +70,11 @@ class ChatRoom:
         port = address.rpartition(":")[2]
         is_secure = request.headers.get("x-forwarded-proto") == "https"
         nodes = self.secure_nodes if is_secure else self.nodes
-        node = next((name for name, at in nodes.items() if at.endswith(f":{port}")), address)
+        # The nodes of the demo differ in their ports.
+        node = next(
+            (name for name, node_address in nodes.items() if node_address.endswith(f":{port}")),
+            address,
+        )
         return {"backend": self.name, "boot": self.boot, "node": node, "nodes": nodes}
 
     def say(self, visitor: str, text: str) -> None:
@@ -98,8 +102,10 @@ class ChatRoom:
 
 def visitor_of(connection: HTTPConnection) -> str:
     """Return the name in the visitor's cookie, or a new name if there is none."""
-    given = connection.cookies.get(VISITOR_COOKIE, "")
-    return given if given.isalnum() and len(given) <= 32 else os.urandom(4).hex()
+    cookie_value = connection.cookies.get(VISITOR_COOKIE, "")
+    return (
+        cookie_value if cookie_value.isalnum() and len(cookie_value) <= 32 else os.urandom(4).hex()
+    )
 
 
 def build_app(room: ChatRoom) -> Starlette:
@@ -134,6 +140,7 @@ async def _chat(room: ChatRoom, socket: WebSocket) -> None:
     visitor = visitor_of(socket)
     await socket.accept()
     session = await room.sessions.open(visitor)
+
     outbox, inbox = trio.open_memory_channel[Message](OUTBOX_MAX)
     welcome = {
         "type": "welcome",
@@ -147,6 +154,7 @@ async def _chat(room: ChatRoom, socket: WebSocket) -> None:
     outbox.send_nowait(welcome)
     room.outboxes.add(outbox)
     room.broadcast({"type": "present", "count": len(room.outboxes)})
+
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_write, socket, inbox)
@@ -160,18 +168,19 @@ async def _chat(room: ChatRoom, socket: WebSocket) -> None:
 async def _read(
     room: ChatRoom, visitor: str, socket: WebSocket, outbox: trio.MemorySendChannel[Message]
 ) -> None:
+    """Handle the visitor's messages, each of which adds to the basket or is a line of chat."""
     while True:
         try:
-            asked = json.loads(await socket.receive_text())
-            if asked.get("put") in GOODS:
-                session = await room.sessions.put(visitor, asked["put"])
+            request = json.loads(await socket.receive_text())
+            if request.get("put") in GOODS:
+                session = await room.sessions.put(visitor, request["put"])
                 await outbox.send({"type": "basket", "session": _as_message(session)})
             else:
-                room.say(visitor, str(asked["text"])[:TEXT_CHARACTERS_MAX])
+                room.say(visitor, str(request["text"])[:TEXT_CHARACTERS_MAX])
         except (WebSocketDisconnect, trio.ClosedResourceError):
             return
         except (ValueError, KeyError, TypeError, AttributeError):
-            await socket.close(1003)
+            await socket.close(1003)  # The close code for "unsupported data".
             return
 
 
@@ -183,7 +192,7 @@ def _as_message(session: ShopSession | None) -> Message | None:
 async def _write(socket: WebSocket, inbox: trio.MemoryReceiveChannel[Message]) -> None:
     async for message in inbox:
         await socket.send_text(json.dumps(message))
-    await socket.close(1013)
+    await socket.close(1013)  # "Try again later": `broadcast` has closed the full outbox.
 
 
 def main() -> None:
@@ -194,16 +203,16 @@ def main() -> None:
     parser.add_argument("--node", action="append", default=[], metavar="NAME=ADDRESS")
     parser.add_argument("--secure-node", action="append", default=[], metavar="NAME=ADDRESS")
     parser.add_argument("--sessions", nargs="+", default=[], metavar="ADDRESS")
-    given = parser.parse_args()
-    nodes = dict(node.split("=", 1) for node in given.node)
-    secure_nodes = dict(node.split("=", 1) for node in given.secure_node)
+    arguments = parser.parse_args()
+    nodes = dict(node.split("=", 1) for node in arguments.node)
+    secure_nodes = dict(node.split("=", 1) for node in arguments.secure_node)
     config = Config()
-    config.bind = [f"127.0.0.1:{given.port}"]
+    config.bind = [f"127.0.0.1:{arguments.port}"]
     config.errorlog = None
     config.keep_alive_timeout = 75.0
     config.keep_alive_max_requests = 1_000_000
     config.websocket_max_message_size = MESSAGE_BYTES_MAX
-    room = ChatRoom(given.name, nodes, ShopSessions(given.sessions), secure_nodes)
+    room = ChatRoom(arguments.name, nodes, ShopSessions(arguments.sessions), secure_nodes)
     app = cast("ASGIFramework", build_app(room))
     trio.run(serve, app, config)
 

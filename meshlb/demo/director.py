@@ -1,6 +1,7 @@
 """Runs the demo: starts all processes and clients, kills some, and finally stops everything.
 
-All tasks run in one nursery. The processes are stopped after it, whatever has ended the demo.
+All tasks run in one nursery. The processes are stopped after it has closed, whatever has ended the
+demo.
 """
 
 import math
@@ -34,7 +35,7 @@ from meshlb.testbed.clients import RequestPacer
 from meshlb.testbed.judgement import Outages
 
 START_S: Final = 60.0
-"""How long the mesh may take to start on a busy machine."""
+"""How long the cluster may take to start on a busy machine."""
 POLL_S: Final = 0.2
 REPORT_S: Final = 5.0
 """The time between two status lines, if the terminal cannot redraw."""
@@ -45,11 +46,11 @@ RESTART_LEAST_S: Final = 2.0
 INTERRUPTED: Final = 130
 """The exit code if Ctrl-C came before the mesh was up, as shells report it."""
 NODE_KILLED_S: Final = 15.0
-"""When the demo kills a node; a shorter run does so after a third of its time."""
+"""The time into the demo at which it kills a node; a short run does so after a third."""
 BACKEND_KILLED_S: Final = 30.0
-"""When it kills a backend; a shorter run does so after two thirds of its time."""
+"""The time into the demo at which it kills a backend; a short run does so after two thirds."""
 ADDRESS_MOVES_S: Final = 25.0
-"""The shortest run that has time to show a floating address."""
+"""The length of the shortest run that has time to show the failover of a floating IP address."""
 CLIENTS_PER_S: Final = 20.0
 """How many clients per second arrive at the start."""
 
@@ -65,19 +66,23 @@ class DemoOptions:
     """How long to run; None: until Ctrl-C."""
     port: int
     kill: bool
-    """Whether to kill a node, and later a backend, if there is another one."""
+    """Whether to kill a node, and later a backend, provided that each is not the only one."""
     no_browser: bool
 
 
-def direct(plan: DemoOptions) -> int:
-    """Run the demo; return 0 only if no client lost its backend without cause."""
+def direct(options: DemoOptions) -> int:
+    """Run the demo; return the exit code, which is 0 only if no client had an unexcused loss."""
     console = Console(highlight=False, soft_wrap=not sys.stdout.isatty())
     with tempfile.TemporaryDirectory(prefix="meshlb-demo-") as directory, Ports() as ports:
         try:
             stage = build(
-                Path(directory), ports, nodes=plan.nodes, backends=plan.backends, port=plan.port
+                Path(directory),
+                ports,
+                nodes=options.nodes,
+                backends=options.backends,
+                port=options.port,
             )
-            return trio.run(Director(plan, stage, console).run)
+            return trio.run(Director(options, stage, console).run)
         except MeshlbError as error:
             print(f"meshlb: {error}", file=sys.stderr)
             return 1
@@ -96,8 +101,9 @@ class Director:
         self._story = Story(lambda: time.monotonic() - self._began, self._on_event)
         self._ended = False
         self._is_whole = False
+        """Whether the start-up has succeeded: all nodes were ready and saw each other."""
         self._problem = ""
-        """Why the mesh has not come up."""
+        """The reason why the cluster has not come up, if it has not."""
 
     async def run(self) -> int:
         """Run the demo from the first start to the last stop; return the exit code."""
@@ -114,6 +120,7 @@ class Director:
             finally:
                 with trio.CancelScope(shield=True):
                     await self._stop_all()
+
         if self._problem:
             print(f"meshlb: {self._problem}", file=sys.stderr)
             return 1
@@ -121,10 +128,11 @@ class Director:
             return INTERRUPTED
         for text in summary(self._score, title=self._title(), conflicts=conflicts):
             self._console.print(Text(text))
-        nobody_came = self._plan.clients > 0 and self._score.connections == 0
-        return 1 if self._score.losses or nobody_came else 0
+        no_client_connected = self._plan.clients > 0 and self._score.connections == 0
+        return 1 if self._score.losses or no_client_connected else 0
 
     async def _play(self, nursery: trio.Nursery, watch: MeshWatch, http: httpx.AsyncClient) -> None:
+        """Start the cluster and the demo's tasks; return when the time is up or start-up fails."""
         self._announce()
         for child in self._stage.children:
             self._start(child)
@@ -133,6 +141,7 @@ class Director:
         self._problem = await self._wait_until_up(watch)
         if self._problem:
             return
+
         self._is_whole = True
         self._story.add("the cluster is up: every node is ready and sees every other", "good")
         for child in self._stage.children:
@@ -146,42 +155,44 @@ class Director:
             nursery.start_soon(self._report, watch)
         elif not self._plan.no_browser:
             nursery.start_soon(_open_browser, f"http://{self._stage.nodes[0].http}/")
+
         if self._plan.kill:
             total_s = self._plan.seconds or math.inf
             nursery.start_soon(self._kill, self._stage.nodes, min(NODE_KILLED_S, total_s / 3))
-            later_s = min(BACKEND_KILLED_S, total_s * 2 / 3)
-            nursery.start_soon(self._kill, self._stage.backends, later_s)
+            backend_kill_s = min(BACKEND_KILLED_S, total_s * 2 / 3)
+            nursery.start_soon(self._kill, self._stage.backends, backend_kill_s)
         await trio.sleep(float("inf") if self._plan.seconds is None else self._plan.seconds)
 
     def _announce(self) -> None:
+        """Log each node that did not get the port that was requested for it."""
         for number, node in enumerate(self._stage.nodes):
-            wanted = self._plan.port + number
-            got = int(node.http.rpartition(":")[2])
-            if wanted != got:
-                self._story.add(f"port {wanted} is in use; {node.name} takes {got}")
+            requested_port = self._plan.port + number
+            actual_port = int(node.http.rpartition(":")[2])
+            if requested_port != actual_port:
+                self._story.add(f"port {requested_port} is in use; {node.name} takes {actual_port}")
 
     def _start(self, child: Child) -> None:
         child.start()
         self._story.add(f"{child.name} starts, pid {child.pid}", "quiet")
 
     async def _wait_until_up(self, watch: MeshWatch) -> str:
-        """Return "" once the cluster is up, else the reason, with the end of the logs."""
+        """Wait for the cluster; return "" once it is up, or the reason and the last log lines."""
         with trio.move_on_after(START_S):
             while True:
                 for child in self._stage.children:
                     if not child.is_running:
                         return f"{child.name} exited during start-up\n{child.log_tail()}"
                 await watch.poll()
-                up = [backend["state"] == "up" for backend in watch.backends.values()]
-                if watch.is_whole and all(up):
+                backends_up = [backend["state"] == "up" for backend in watch.backends.values()]
+                if watch.is_whole and all(backends_up):
                     return ""
                 await trio.sleep(POLL_S)
-        words = [
+        log_tails = [
             f"{node.name}: {node.child.log_tail()}"
             for node in self._stage.nodes
             if not watch.snapshots[node.name].is_ready
         ]
-        return "\n".join([f"the cluster did not come up within {START_S:g} s", *words])
+        return "\n".join([f"the cluster did not come up within {START_S:g} s", *log_tails])
 
     async def _keep_running(self, child: Child) -> None:
         """Start a process again whenever it has ended, for whatever reason."""
@@ -197,12 +208,12 @@ class Director:
             await trio.sleep(restart_s)
             self._start(child)
 
-    async def _kill(self, among: Sequence[DemoProcess], after_s: float) -> None:
+    async def _kill(self, processes: Sequence[DemoProcess], after_s: float) -> None:
         """Kill the second of these nodes or backends, if there are at least two."""
         await trio.sleep(after_s)
-        if len(among) < 2 or not among[1].child.is_running:
+        if len(processes) < 2 or not processes[1].child.is_running:
             return
-        victim = among[1]
+        victim = processes[1]
         self._story.add(
             f"the demo now kills {victim.name} (pid {victim.child.pid}) with SIGKILL; "
             "--no-kill turns this off"
@@ -210,46 +221,50 @@ class Director:
         victim.child.kill()
 
     async def _move_an_address(self) -> None:
-        """Show a floating address, or say why not; a failure there does not end the demo."""
+        """Run the subprocess that shows a floating IP's failover, and log the lines it prints."""
+        # If the subprocess fails, the demo goes on.
         with tempfile.TemporaryDirectory(prefix="meshlb-demo-") as folder:
-            reading, writing = os.pipe()
-            showing = floating_address.start(Path(folder), writing)
-            output = b""
+            read_fd, write_fd = os.pipe()
+            process = floating_address.start(Path(folder), write_fd)
+            partial_line = b""
             try:
-                async with trio.lowlevel.FdStream(reading) as events:
+                async with trio.lowlevel.FdStream(read_fd) as events:
                     async for chunk in events:
-                        *lines, output = (output + chunk).split(b"\n")
+                        *lines, partial_line = (partial_line + chunk).split(b"\n")
                         for event in lines:
                             self._story.add(event.decode())
             finally:
-                showing.kill()
-                showing.wait()
+                process.kill()
+                process.wait()
 
     async def _start_clients(self, http: httpx.AsyncClient) -> None:
-        world = SharedByClients(
+        shared = SharedByClients(
             nodes={node.name: node.http for node in self._stage.nodes},
             outages=self._outages,
             story=self._story,
             score=self._score,
             http=http,
         )
-        pace = RequestPacer(CLIENTS_PER_S)
+        pacer = RequestPacer(CLIENTS_PER_S)
         async with trio.open_nursery() as nursery:
             for number in range(1, self._plan.clients + 1):
-                await pace.turn()
-                nursery.start_soon(DemoClient(f"client-{number}", world).run)
+                await pacer.turn()
+                nursery.start_soon(DemoClient(f"client-{number}", shared).run)
 
     async def _draw(self, watch: MeshWatch) -> None:
-        picture = Picture(self._stage, watch, self._score, self._story, self._title)
-        with Live(picture, console=self._console, screen=True, auto_refresh=False) as live:
+        screen = Picture(self._stage, watch, self._score, self._story, self._title)
+        with Live(screen, console=self._console, screen=True, auto_refresh=False) as live:
             while True:
                 live.refresh()
                 await trio.sleep(1 / FRAMES_PER_SECOND)
 
     async def _report(self, watch: MeshWatch) -> None:
+        """Log a status line at intervals, for output that is not a terminal."""
         while True:
             await trio.sleep(REPORT_S)
-            pins = ", ".join(f"{name} {seen['pins']}" for name, seen in watch.backends.items())
+            pins = ", ".join(
+                f"{name} {backend['pins']}" for name, backend in watch.backends.items()
+            )
             self._story.add(
                 f"{self._score.connected} clients connected, {self._score.kept} of "
                 f"{self._score.returns} returns to their backend, {self._score.moved} moved with "
@@ -257,6 +272,7 @@ class Director:
             )
 
     def _on_event(self, event: StoryEvent) -> None:
+        # On a terminal, `_draw` shows the events.
         if not self._console.is_terminal and not self._ended:
             self._console.print(line(event))
 
@@ -279,8 +295,8 @@ class Director:
             (self._plan.backends, "backend"),
             (self._plan.clients, "client"),
         )
-        named = [f"{count} {noun}{'s' * (count != 1)}" for count, noun in counts]
-        return f"meshlb demo: {', '.join(named)}, {time.monotonic() - self._began:.0f} s"
+        phrases = [f"{count} {noun}{'' if count == 1 else 's'}" for count, noun in counts]
+        return f"meshlb demo: {', '.join(phrases)}, {time.monotonic() - self._began:.0f} s"
 
 
 async def _cancel_on_signal(scope: trio.CancelScope) -> None:
@@ -291,6 +307,6 @@ async def _cancel_on_signal(scope: trio.CancelScope) -> None:
 
 
 async def _open_browser(url: str) -> None:
-    """Open a browser if there is a desktop: elsewhere it would take over this terminal."""
+    """Open a browser if there is a desktop. Without one, a text browser would take the terminal."""
     if os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
         await trio.to_thread.run_sync(webbrowser.open, url)

@@ -1,8 +1,8 @@
-"""Shows next to the demo how a floating address moves when its machine is lost.
+"""Shows, alongside the demo, how a floating IP address moves when its machine is cut off.
 
-This needs a system that allows namespaces. Run as `python -m meshlb.demo.floating_address FOLDER`;
-each line that it prints is an event for the story of the demo. It is a process of its own, because
-it leaves the machine's network, and it runs at a low priority.
+This needs a system that allows network namespaces. Run it as `python -m
+meshlb.demo.floating_address FOLDER`; each line that it prints becomes an event in the demo's log.
+It is a separate process because it leaves the host's network, and it runs at a low priority.
 """
 
 import os
@@ -19,11 +19,14 @@ from meshlb.testbed.machines import SAMPLE, DrillMachines, MachinesError
 
 NICENESS: Final = 10
 SHOWN_S: Final = 2.0
-"""How long everything works before the machine is lost."""
+"""How long the nodes run undisturbed before a machine is cut off."""
 
 
 def start(folder: Path, output: int) -> "subprocess.Popen[bytes]":
-    """Start the process with `output` as stdout, and close that; call this in the main thread."""
+    """Start this module as a subprocess that writes to the descriptor `output`, and close that.
+
+    Call this in the main thread; see `Child.start`.
+    """
     try:
         return subprocess.Popen(
             [sys.executable, "-m", __name__, str(folder)],
@@ -46,19 +49,21 @@ async def show(folder: Path) -> None:
         holders = await machines.holders(machines.machines)
         emit(f"three more nodes, on machines of their own, hold {', '.join(machines.addresses)}")
         await trio.sleep(SHOWN_S)
-        lost = next(m for m in machines.machines if m.node.name == holders[address])
+        victim = next(
+            machine for machine in machines.machines if machine.node.name == holders[address]
+        )
         emit(f"the machine that has {address} loses its network")
-        machines.lose(lost)
-        waited_s = (await machines.silent_s([address]))[address]
-        if waited_s is None:
+        machines.lose(victim)
+        downtime_s = (await machines.silent_s([address]))[address]
+        if downtime_s is None:
             raise MachinesError(f"{address} does not answer any more")
-        emit(f"{address} answers again after {waited_s:.1f} s, from another machine")
+        emit(f"{address} answers again after {downtime_s:.1f} s, from another machine")
     finally:
         machines.stop()
 
 
 def emit(event: str) -> None:
-    """Print one line for the story."""
+    """Print one line for the demo's event log."""
     print(event, flush=True)
 
 

@@ -1,6 +1,6 @@
-"""Watches the mesh through the nodes' admin APIs, as any operator could.
+"""Watches the demo's cluster through the nodes' admin APIs, as any operator could.
 
-Changes, such as "lb-1 sees lb-2 dead", are added to the *story*, the demo's event log.
+Changes, such as "lb-1 sees lb-2 dead", are added to the demo's event log.
 """
 
 from collections.abc import Sequence
@@ -19,11 +19,12 @@ INTERVAL_S: Final = 0.5
 TIMEOUT_S: Final = 1.5
 
 TONES: Final = {"alive": "good", "up": "good", "dead": "bad", "down": "bad"}
+"""The tone, and so the colour, of the event for each new state of a member or backend."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSnapshot:
-    """One node's responses; empty if it does not respond."""
+    """The status, members and backends that one node reports; empty if it does not respond."""
 
     status: dict[str, Any] = field(default_factory=dict)
     members: dict[str, str] = field(default_factory=dict)
@@ -41,7 +42,7 @@ class NodeSnapshot:
 
 
 class MeshWatch:
-    """The latest responses of every node, by its name."""
+    """Polls the admin API of every node, and keeps the latest results by the node's name."""
 
     def __init__(
         self, nodes: Sequence[DemoProcess], story: Story, http: httpx.AsyncClient, outages: Outages
@@ -61,20 +62,20 @@ class MeshWatch:
 
     async def poll(self) -> None:
         """Poll all nodes once, and report the changes."""
-        found: dict[str, NodeSnapshot] = {}
+        results: dict[str, NodeSnapshot] = {}
 
-        async def look_at(node: DemoProcess) -> None:
-            found[node.name] = await self._see(node)
+        async def poll_node(node: DemoProcess) -> None:
+            results[node.name] = await self._see(node)
 
         async with trio.open_nursery() as nursery:
             for node in self._nodes:
-                nursery.start_soon(look_at, node)
-        before = self.snapshots
-        self.snapshots = {node.name: found[node.name] for node in self._nodes}
+                nursery.start_soon(poll_node, node)
+        previous = self.snapshots
+        self.snapshots = {node.name: results[node.name] for node in self._nodes}
         for snapshot in self.snapshots.values():
             if snapshot.answers:
                 self._outages.note(snapshot.backends.values(), trio.current_time())
-        self._report_changes(before)
+        self._report_changes(previous)
 
     @property
     def is_whole(self) -> bool:
@@ -82,40 +83,43 @@ class MeshWatch:
         names = {node.name for node in self._nodes}
         return all(
             snapshot.is_ready
-            and {name for name, at in snapshot.members.items() if at == "alive"} == names
+            and {name for name, state in snapshot.members.items() if state == "alive"} == names
             for snapshot in self.snapshots.values()
         )
 
     @property
     def backends(self) -> dict[str, dict[str, Any]]:
         """The backends as one node sees them, with the connections of all nodes added up."""
-        answering = [snapshot for snapshot in self.snapshots.values() if snapshot.answers]
-        if not answering:
+        responding = [snapshot for snapshot in self.snapshots.values() if snapshot.answers]
+        if not responding:
             return {}
-        summed = {name: dict(backend) for name, backend in answering[0].backends.items()}
-        for snapshot in answering[1:]:
+        summed = {name: dict(backend) for name, backend in responding[0].backends.items()}
+        for snapshot in responding[1:]:
             for name, backend in snapshot.backends.items():
                 summed[name]["connections"] += backend["connections"]
         return summed
 
     async def count_conflicts(self) -> int | None:
-        """Return how many keys had two confirmed backends, by the nodes' metrics, or None."""
+        """Return the number of session keys that had two confirmed backends, by the nodes' metrics.
+
+        Return None if no node reports that metric.
+        """
         total: int | None = None
         for node in self._nodes:
             try:
                 url = f"http://{node.admin}/metrics"
-                answer = await self._http.get(url, timeout=TIMEOUT_S)
+                response = await self._http.get(url, timeout=TIMEOUT_S)
             except httpx.HTTPError:
                 continue
-            for line in answer.text.splitlines():
+            for line in response.text.splitlines():
                 if line.startswith('meshlb_pins_total{outcome="conflict"}'):
                     total = (total or 0) + int(float(line.split()[-1]))
         return total
 
     async def _see(self, node: DemoProcess) -> NodeSnapshot:
         async def ask(path: str) -> Any:
-            answer = await self._http.get(f"http://{node.admin}{path}", timeout=TIMEOUT_S)
-            return answer.raise_for_status().json()
+            response = await self._http.get(f"http://{node.admin}{path}", timeout=TIMEOUT_S)
+            return response.raise_for_status().json()
 
         try:
             members = (await ask("/v1/members"))["members"]
@@ -130,20 +134,23 @@ class MeshWatch:
         )
 
     def _report_changes(self, before: dict[str, NodeSnapshot]) -> None:
-        """Add one line to the story for each new state, with all nodes that see it."""
-        witnesses: dict[tuple[str, str, str], list[str]] = {}
+        """Log one event for each change of state, which names all nodes that have just seen it."""
+        observers_by_change: dict[tuple[str, str, str], list[str]] = {}
         for observer, snapshot in self.snapshots.items():
-            former = before[observer]
-            if not (snapshot.answers and former.answers):
+            previous = before[observer]
+            if not (snapshot.answers and previous.answers):
                 continue
             for name, state in snapshot.members.items():
-                if former.members.get(name) not in (None, state):
-                    witnesses.setdefault(("sees", name, state), []).append(observer)
+                if previous.members.get(name) not in (None, state):
+                    observers_by_change.setdefault(("sees", name, state), []).append(observer)
             for name, backend in snapshot.backends.items():
-                known = former.backends.get(name, backend)["state"]
-                if known != backend["state"]:
-                    witnesses.setdefault(("finds", name, backend["state"]), []).append(observer)
-        for (verb, name, state), observers in witnesses.items():
+                previous_state = previous.backends.get(name, backend)["state"]
+                if previous_state != backend["state"]:
+                    observers_by_change.setdefault(("finds", name, backend["state"]), []).append(
+                        observer
+                    )
+        for (verb, name, state), observers in observers_by_change.items():
+            # The verb agrees with its subject: "lb-1 sees", but "lb-1, lb-3 see".
             verb = verb if len(observers) == 1 else verb.rstrip("s")
             text = f"{', '.join(observers)} {verb} {name} {state}"
             self._story.add(text, TONES.get(state, "plain"))

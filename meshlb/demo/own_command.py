@@ -1,6 +1,6 @@
-"""The command line by which users can call this program from their current directory.
+"""Finds the command by which users can run this program from their current directory.
 
-Makes sure that commands which a demo or a proxy suggests work when they are pasted.
+Commands that the demo or a proxy suggests must work when they are pasted into a shell.
 """
 
 import os
@@ -13,5 +13,5 @@ def own_command() -> str:
     """Return the command `meshlb` as a shell in the current directory finds it."""
     if shutil.which("meshlb"):
         return "meshlb"
-    beside = Path(sys.executable).with_name("meshlb")
-    return os.path.relpath(beside) if beside.exists() else f"{sys.executable} -m meshlb"
+    script = Path(sys.executable).with_name("meshlb")
+    return os.path.relpath(script) if script.exists() else f"{sys.executable} -m meshlb"

@@ -1,6 +1,6 @@
-"""Free ports on loopback, for demos and for proxies that are started without a file.
+"""Allocates free ports on loopback, for demos and for proxies that have no configuration file.
 
-Makes sure that two demos or proxies on one machine never choose the same port.
+Two demos or proxies on one machine never choose the same port.
 """
 
 import errno
@@ -12,16 +12,17 @@ from typing import Final, Self
 from meshlb.errors import ListenError
 
 PORTS_TRIED_MAX: Final = 2_000
-"""How many ports are tried until enough of them are free."""
+"""The number of consecutive ports that are tried in the search for a free one."""
 LOOPBACK: Final = "127.0.0.1"
 
 
 class Ports:
-    """Hands out free ports on loopback, and none that another process has been given.
+    """Hands out free ports on loopback, and avoids those that another meshlb process has reserved.
 
     A port looks free until its process has bound it, and again while that process is restarted. So
-    each port is reserved until the end of the context, by an abstract Unix socket name: all
-    processes of the machine see such names, and the kernel drops them with their process.
+    each port is reserved until the end of the `with` block, by binding an abstract Unix socket that
+    is named after it. All processes of the machine see such names, and the kernel releases them
+    when their process exits.
     """
 
     def __init__(self) -> None:
@@ -45,36 +46,41 @@ class Ports:
         raise ListenError(f"no free port on {LOOPBACK} from {first} upwards")
 
     def _reserve(self, port: int) -> bool:
-        """Reserve the port before testing it, since a test could disturb its owner's bind."""
-        name = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        """Reserve `port`, and return whether it is available.
+
+        The reservation comes before the test, because the test binds the port, and could so make
+        its owner's bind fail.
+        """
+        reservation = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
-            name.bind(f"\0meshlb-demo-port-{port}")
+            reservation.bind(f"\0meshlb-demo-port-{port}")
         except OSError:
-            name.close()
+            reservation.close()
             return False
         if not is_free(port):
-            name.close()
+            reservation.close()
             return False
-        self._names.enter_context(name)
+        self._names.enter_context(reservation)
         return True
 
 
 def is_free(port: int) -> bool:
     """Return whether nothing uses `port` on loopback, by TCP or UDP.
 
-    A browser tries `localhost` at ::1 first, so a server there would get the clients of this port.
+    IPv6 is checked too: a browser tries `localhost` at ::1 first, so a server there would get the
+    clients of this port.
     """
     for family, host in ((socket.AF_INET, LOOPBACK), (socket.AF_INET6, "::1")):
-        for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+        for socket_type in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
             try:
-                with socket.socket(family, kind) as trial:
-                    if kind is socket.SOCK_STREAM:
-                        trial.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    trial.bind((host, port))
-                    if kind is socket.SOCK_STREAM:
-                        trial.listen(1)
+                with socket.socket(family, socket_type) as probe:
+                    if socket_type is socket.SOCK_STREAM:
+                        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                    probe.bind((host, port))
+                    if socket_type is socket.SOCK_STREAM:
+                        probe.listen(1)
             except OSError as error:
-                # Many machines and containers have no IPv6.
+                # Many machines and containers have no IPv6, so on ::1 only a port in use counts.
                 if family is socket.AF_INET or error.errno == errno.EADDRINUSE:
                     return False
     return True

@@ -1,6 +1,7 @@
-"""The sessions of the demo's visitors: their names and their baskets.
+"""Stores the sessions of the demo's visitors, with their names and their baskets.
 
-The backends store them at the nodes with an ordinary Redis client, as any application would.
+The nodes speak the Redis protocol, so the backends store the sessions there with an ordinary Redis
+client, as any application would.
 """
 
 import json
@@ -21,10 +22,10 @@ SESSION_S: Final = 3600
 """How long a session lives after its last use."""
 
 ANSWER_S_MAX: Final = 1.5
-"""How long a node may take before the next one is tried."""
+"""How long a node may take to respond before the next one is tried."""
 
 BASKET_MAX: Final = 40
-"""The most things in a basket; the oldest one makes room for another."""
+"""The number of items in a basket; beyond that, the oldest item is dropped."""
 
 GOODS: Final = ("tea", "bread", "apples", "honey", "cheese")
 
@@ -40,7 +41,7 @@ class ShopSession:
     """A visitor's session, which is the same at every backend."""
 
     name: str
-    """Drawn on the first visit, so another name means another session."""
+    """A name that is chosen at random on the first visit, so another name means another session."""
     basket: tuple[str, ...] = ()
 
 
@@ -48,7 +49,7 @@ class ShopSessions:
     """All sessions; every backend sees the same ones."""
 
     def __init__(self, nodes: Iterable[str]) -> None:
-        """Use these `nodes`, given by their Redis addresses; the first that responds is used."""
+        """Create a client for each Redis address in `nodes`; the first that responds is used."""
         self._nodes = deque(_client(address) for address in nodes)
 
     async def open(self, visitor: str) -> ShopSession | None:
@@ -67,8 +68,8 @@ class ShopSessions:
             stored = node.getex(_key(visitor), ex=SESSION_S)
             if stored is None:
                 return _store(node, visitor, ShopSession(random.choice(NAMES)))
-            found = json.loads(stored)
-            return ShopSession(found["name"], tuple(found["basket"]))
+            fields = json.loads(stored)
+            return ShopSession(fields["name"], tuple(fields["basket"]))
 
         return self._ask(open_at)
 
@@ -85,6 +86,7 @@ class ShopSessions:
             try:
                 return command(node)
             except RedisError:
+                # Move the failed node to the back, unless another thread has done so already.
                 if self._nodes[0] is node:
                     self._nodes.rotate(-1)
         return None

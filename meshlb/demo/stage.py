@@ -1,4 +1,4 @@
-"""The processes of a demo: its nodes and backends, with their addresses and files.
+"""Sets up the processes of a demo: its nodes and backends, with their addresses and files.
 
 This module chooses the ports and writes the nodes' configurations; `director` runs the processes.
 """
@@ -102,7 +102,9 @@ class Stage:
 
 
 def build(directory: Path, ports: Ports, *, nodes: int, backends: int, port: int) -> Stage:
-    """Choose `ports` and write all files to `directory`; the first node gets `port` if it is free.
+    """Allocate the ports, write all files to `directory`, and return the processes to run.
+
+    The first node's HTTP listener gets `port`, if that is free.
 
     Raises:
         ListenError: there are not enough free ports.
@@ -113,18 +115,21 @@ def build(directory: Path, ports: Ports, *, nodes: int, backends: int, port: int
     admin = {name: _address(ports, ADMIN_PORT) for name in names}
     cluster = {name: _address(ports, CLUSTER_PORT) for name in names}
     redis = {name: _address(ports, REDIS_PORT) for name in names}
-    known = [f"--node={name}={address}" for name, address in http.items()]
-    known += [f"--secure-node={name}={address}" for name, address in https.items()]
-    known += ["--sessions", *redis.values()]
-    servers = [
-        _backend(directory, f"s{number}", _address(ports, BACKEND_PORT), known)
+
+    backend_arguments = [f"--node={name}={address}" for name, address in http.items()]
+    backend_arguments += [f"--secure-node={name}={address}" for name, address in https.items()]
+    backend_arguments += ["--sessions", *redis.values()]
+    backend_processes = [
+        _backend(directory, f"s{number}", _address(ports, BACKEND_PORT), backend_arguments)
         for number in range(1, backends + 1)
     ]
+
     secret = base64.b64encode(os.urandom(32)).decode()
     certificate = directory / "demo.pem"
-    shown = self_signed(["localhost", LOOPBACK])  # Browsers ask once whether to trust it.
-    write_new(certificate, NewFile(shown.key + shown.chain, 0o600))
-    made = []
+    generated = self_signed(["localhost", LOOPBACK])  # Browsers ask once whether to trust it.
+    write_new(certificate, NewFile(generated.key + generated.chain, 0o600))
+
+    node_processes = []
     for name in names:
         text = CONFIG.format(
             name=name,
@@ -139,25 +144,25 @@ def build(directory: Path, ports: Ports, *, nodes: int, backends: int, port: int
             certificate=certificate,
             pool=POOL,
         )
-        for backend in servers:
+        for backend in backend_processes:
             text += BACKEND.format(pool=POOL, name=backend.name, address=backend.http)
         child = _node(directory, name, text)
-        made.append(DemoProcess(child, http[name], admin[name], https[name]))
-    return Stage(tuple(made), tuple(servers))
+        node_processes.append(DemoProcess(child, http[name], admin[name], https[name]))
+    return Stage(tuple(node_processes), tuple(backend_processes))
 
 
 def _address(ports: Ports, first: int) -> str:
     return f"{LOOPBACK}:{ports.allocate(first)}"
 
 
-def _backend(directory: Path, name: str, address: str, known: list[str]) -> DemoProcess:
+def _backend(directory: Path, name: str, address: str, extra_arguments: list[str]) -> DemoProcess:
     port = address.rpartition(":")[2]
-    arguments = ["meshlb.demo.backend", "--name", name, "--port", port, *known]
+    arguments = ["meshlb.demo.backend", "--name", name, "--port", port, *extra_arguments]
     return DemoProcess(Child(name, arguments, directory / f"{name}.log"), address)
 
 
-def _node(directory: Path, name: str, text: str) -> Child:
+def _node(directory: Path, name: str, config_text: str) -> Child:
     config = directory / f"{name}.toml"
     config.touch(mode=0o600)
-    config.write_text(text, encoding="utf-8")
+    config.write_text(config_text, encoding="utf-8")
     return Child(name, ["meshlb", "run", str(config)], directory / f"{name}.log")

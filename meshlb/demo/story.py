@@ -1,4 +1,4 @@
-"""The events of the demo so far, and the results of its clients."""
+"""The event log of the demo, and the counters for the results of its clients."""
 
 from collections import deque
 from collections.abc import Callable
@@ -8,13 +8,15 @@ from typing import Final
 from meshlb.records import dataclass
 
 EVENTS_MAX: Final = 200
+"""The number of events that are kept for the live view (the latest)."""
+
 LOSSES_MAX: Final = 50
-"""How many events and losses the live view keeps."""
+"""The number of losses that are recorded; further ones are dropped."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoryEvent:
-    """One line of the story; `tone` is `good`, `bad`, `plain` or `quiet`."""
+    """One line of the event log. `tone` sets its colour: `good`, `bad`, `plain` or `quiet`."""
 
     at_s: float
     text: str
@@ -22,7 +24,7 @@ class StoryEvent:
 
 
 class Story:
-    """The latest events; each is also passed to `listener`, for a terminal that cannot redraw."""
+    """The latest events. Each is also passed to a callback, for output that cannot be redrawn."""
 
     def __init__(self, clock: Callable[[], float], listener: Callable[[StoryEvent], None]) -> None:
         self._clock = clock
@@ -49,19 +51,21 @@ class Score:
     """Reconnections of clients that had a backend."""
     through_another_node: int = 0
     kept: int = 0
-    """Returns to the same process, with everything remembered."""
+    """Reconnections to the same backend process, which remembered all of the client's messages."""
     moved: int = 0
-    """Returns to another process, because the previous one is gone."""
+    """Reconnections to another backend process, after an outage of the previous one."""
     moved_with_session: int = 0
     """Such moves after which the client was still signed in, with its basket."""
     asked: int = 0
-    """Requests through a random node during a WebSocket, answered by the same backend."""
+    """Requests through another node that reached the same backend as the client's WebSocket."""
     said: int = 0
+    """Chat messages that the backend has echoed to their sender."""
     longest_absence_s: float = 0.0
+    """The longest time that a client needed to reconnect after losing its connection."""
     losses: list[str] = field(default_factory=list)
     """One line for each time that a client lost its backend without cause, or its session."""
 
-    def lose(self, what: str) -> None:
-        """Record a loss without cause."""
+    def lose(self, description: str) -> None:
+        """Record that a client has lost its backend without cause, or its session."""
         if len(self.losses) < LOSSES_MAX:
-            self.losses.append(what)
+            self.losses.append(description)

@@ -19,6 +19,7 @@ from meshlb.records import dataclass
 
 BAR_CELLS: Final = 24
 EVENTS_LEAST: Final = 1
+"""The number of events that are shown even if the terminal is too small."""
 
 COLOURS: Final = {
     "alive": "green",
@@ -57,20 +58,24 @@ class Picture:
             Text(),
         ]
         below = Panel(hints(self.stage), title="try this", title_align="left", border_style="dim")
-        taken = sum(len(console.render_lines(part, options)) for part in (*above, below)) + 2
-        shown = max(EVENTS_LEAST, options.max_height - taken)
-        events = [line(event) for event in list(self.story.events)[-shown:]]
+        used_lines = sum(len(console.render_lines(part, options)) for part in (*above, below)) + 2
+        event_count = max(EVENTS_LEAST, options.max_height - used_lines)
+        events = [line(event) for event in list(self.story.events)[-event_count:]]
         yield Group(*above, *events, Text(), below)
 
     def _nodes(self) -> Table:
         table = _grid("node", "pid", "state", "open in a browser", "#pins", "#tunnels", "sees")
         for node in self.stage.nodes:
             snapshot = self.watch.snapshots[node.name]
-            state = (
-                "ready" if snapshot.is_ready else "starting" if node.child.is_running else "gone"
-            )
-            seen = Text(" ").join(
-                Text(name, style=COLOURS.get(at, "dim")) for name, at in snapshot.members.items()
+            if snapshot.is_ready:
+                state = "ready"
+            elif node.child.is_running:
+                state = "starting"
+            else:
+                state = "gone"
+            members = Text(" ").join(
+                Text(name, style=COLOURS.get(member_state, "dim"))
+                for name, member_state in snapshot.members.items()
             )
             connections = sum(backend["connections"] for backend in snapshot.backends.values())
             table.add_row(
@@ -80,25 +85,25 @@ class Picture:
                 f"http://{node.http}/",
                 str(snapshot.status.get("pins", "")),
                 str(connections) if snapshot.answers else "",
-                seen,
+                members,
             )
         return table
 
     def _backends(self) -> Table:
         table = _grid("backend", "pid", "state", "#connections", "#pins", "")
-        known = self.watch.backends
-        most = max([1, *(backend["pins"] for backend in known.values())])
+        reports = self.watch.backends
+        most_pins = max([1, *(backend["pins"] for backend in reports.values())])
         for backend in self.stage.backends:
-            seen = known.get(backend.name, {})
-            state = str(seen.get("state", "starting"))
-            pins = int(seen.get("pins", 0))
+            report = reports.get(backend.name, {})
+            state = str(report.get("state", "starting"))
+            pins = int(report.get("pins", 0))
             table.add_row(
                 backend.name,
                 str(backend.child.pid),
                 Text(state, style=COLOURS.get(state, "dim")),
-                str(seen.get("connections", "")),
+                str(report.get("connections", "")),
                 str(pins),
-                Text("█" * round(BAR_CELLS * pins / most), style="cyan"),
+                Text("█" * round(BAR_CELLS * pins / most_pins), style="cyan"),
             )
         return table
 
@@ -120,7 +125,7 @@ def hints(stage: Stage) -> Text:
     """Return suggestions, with the current pids and addresses."""
     node, backend = stage.nodes[-1], stage.backends[0]
     text = Text()
-    for what, how in (
+    for label, instruction in (
         (
             "shop in a browser",
             f"http://{stage.nodes[0].http}/   # with HTTP/2: https://{stage.nodes[0].https}/",
@@ -139,8 +144,8 @@ def hints(stage: Stage) -> Text:
         ),
         ("see the dashboard", f"http://{stage.nodes[0].admin}/"),
     ):
-        text.append(f"{what:<19}", style="dim")
-        text.append(how + "\n")
+        text.append(f"{label:<19}", style="dim")
+        text.append(instruction + "\n")
     text.right_crop(1)
     return text
 
@@ -153,6 +158,7 @@ def line(event: StoryEvent) -> Text:
 
 
 def _grid(*columns: str) -> Table:
+    """Return an empty table without borders. A leading `#` marks a right-aligned number column."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
     for column in columns:
         is_number = column.startswith("#")

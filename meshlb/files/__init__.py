@@ -1,1 +1,1 @@
-"""Files that need more care than `open` takes: of other users, in memory, or on a slow disk."""
+"""File access that needs more than `open`: other users' paths, files in memory, slow disks."""

@@ -15,16 +15,18 @@ async def in_own_thread(
     limiter: trio.CapacityLimiter | None = None,
     abandon_on_cancel: bool = False,
 ) -> T:
-    """Return the result of `job`, which runs in the event loop only if no thread can start.
+    """Run the blocking `job` in a thread, outside trio's default limiter, and return its result.
 
-    A disk that hangs holds one thread for each caller, so callers whose number has no limit must
-    share a `limiter`.
+    If no thread can be started, `job` runs in the event loop instead.
+
+    A hanging disk ties up one thread for each caller. So if the number of callers has no limit,
+    they must share a `limiter`.
     """
-    has_begun = False
+    has_job_started = False
 
     def work() -> T:
-        nonlocal has_begun
-        has_begun = True
+        nonlocal has_job_started
+        has_job_started = True
         return job(*arguments)
 
     try:
@@ -32,6 +34,6 @@ async def in_own_thread(
             work, limiter=limiter or trio.CapacityLimiter(1), abandon_on_cancel=abandon_on_cancel
         )
     except RuntimeError:
-        if has_begun:
+        if has_job_started:  # The error comes from `job`, and not from starting the thread.
             raise
     return work()

@@ -1,10 +1,11 @@
 """Keeps a command from reading or writing a file on behalf of a user who may not do so.
 
-Root runs commands in a folder that the node's user may write to. A compromised node could put a
-link to /etc/shadow there, or name that file in its configuration. So a path that another user has
-chosen is used only if that user has the same access. File modes decide that, not ACLs.
+Root runs meshlb's commands in folders that the node's user may write to. A compromised node could
+put a symbolic link to /etc/shadow there, or name that file in its configuration. So a path that
+another user controls is used only if that user has the same access to the file. File modes decide
+that; ACLs are ignored.
 
-Imports no other module of meshlb: every command needs this.
+Every command needs this module, so it imports no other module of meshlb.
 """
 
 import errno
@@ -18,25 +19,31 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 LINKS_MAX: Final = 40
-"""The most symbolic links in one path, as in the kernel."""
+"""The number of symbolic links that are followed in one path, as in the kernel."""
 
 
 class _Others(NamedTuple):
-    """Another user, or all members of a group."""
+    """An untrusted user, or all members of a group, who can influence a path."""
 
     name: str
+    """The description for error messages, such as "user www-data"."""
     uids: frozenset[int]
     gids: frozenset[int]
     reached: frozenset[tuple[int, int]]
-    """The (device, inode) of each folder on the way to the file or link that they control."""
+    """The (device, inode) of each folder on the way to the file or link that these users control.
 
-    def may(self, about: os.stat_result, access: int) -> bool:
-        """Return whether they have this `access` to a file, such as `os.R_OK`."""
-        mode = about.st_mode >> 3 if about.st_gid in self.gids else about.st_mode
-        return about.st_uid in self.uids or mode & access == access
+    They are assumed to be able to pass through these folders, whatever the modes say.
+    """
+
+    def may(self, file_stat: os.stat_result, access: int) -> bool:
+        """Return whether these users have `access`, such as `os.R_OK`, to a file."""
+        # For a member of the file's group, shift the group's bits to where those of others are.
+        mode = file_stat.st_mode >> 3 if file_stat.st_gid in self.gids else file_stat.st_mode
+        is_owner = file_stat.st_uid in self.uids  # An owner can change the mode.
+        return is_owner or (mode & access) == access
 
     def may_enter(self, folder: os.stat_result) -> bool:
-        """Return whether they can pass through a folder."""
+        """Return whether these users can pass through a folder."""
         return (folder.st_dev, folder.st_ino) in self.reached or self.may(folder, os.X_OK)
 
 
@@ -44,30 +51,37 @@ def open_to_read(path: Path, *, named_in: Path | None = None) -> BinaryIO:
     """Open a file, unless another user controls where `path` leads and may not read that file.
 
     Args:
-        path: the owner of any link in it controls where it leads.
-        named_in: the file that `path` comes from; its writers control `path`, too.
+        path: the file to open. The owner of any link in the path controls where it leads.
+        named_in: the file in which `path` was found, such as a configuration. Users who can write
+            to that file control `path` too.
 
     Raises:
-        OSError: it cannot be opened, or is refused; `strerror` says why.
+        OSError: the file cannot be opened, or is refused; `strerror` says why.
     """
     with ExitStack() as stack:
-        choosers = [] if named_in is None else _Walk(named_in, stack).writers
+        path_controllers = [] if named_in is None else _Walk(named_in, stack).writers
         walk = _Walk(path, stack)
-        choosers += walk.link_owners
-        if not (choosers or walk.writers):
+        path_controllers += walk.link_owners
+        if not (path_controllers or walk.writers):  # Only trusted users have a say in this path.
             return path.open("rb")
-        # Others can exchange the file at any time, so the one that was opened is checked.
+
+        # Other users can swap the file at any time, so open it first and check what was opened.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
         descriptor = os.open(walk.name, flags, dir_fd=walk.folder)
         stack.callback(os.close, descriptor)
-        about = os.fstat(descriptor)
-        if not stat.S_ISREG(about.st_mode):
+        file_stat = os.fstat(descriptor)
+        if not stat.S_ISREG(file_stat.st_mode):
             raise OSError(errno.EINVAL, "expected a regular file", str(path))
-        if about.st_nlink > 1:  # Nobody can tell who has made a hard link.
-            choosers += walk.last_writers
-        for others in choosers:
-            if not (others.may(about, os.R_OK) and all(map(others.may_enter, walk.folders))):
-                raise _refusal(path, others, "read")
+
+        # A hard link does not show who made it, so suspect all who can write to the folder.
+        if file_stat.st_nlink > 1:
+            path_controllers += walk.last_writers
+        for other_users in path_controllers:
+            if not (
+                other_users.may(file_stat, os.R_OK)
+                and all(map(other_users.may_enter, walk.folders))
+            ):
+                raise _refusal(path, other_users, "read")
         return os.fdopen(os.dup(descriptor), "rb")
 
 
@@ -75,13 +89,14 @@ def open_to_run(path: Path) -> BinaryIO:
     """Open a file that may contain commands, unless another user can change or replace it.
 
     Raises:
-        OSError: it cannot be opened, or is refused; `strerror` says why.
+        OSError: the file cannot be opened, or is refused; `strerror` says why.
     """
     with ExitStack() as stack:
         walk = _Walk(path, stack)
         if not (writers := walk.writers):
             descriptor = stack.enter_context(path.open("rb")).fileno()
-            # Another user may have created the file since the walk, as /tmp allows that.
+            # Check again: in a folder such as /tmp, another user may have created the file just
+            # now.
             writers = [*walk.writers_of(descriptor, os.fstat(descriptor))]
             if not writers:
                 return os.fdopen(os.dup(descriptor), "rb")
@@ -93,44 +108,55 @@ def open_to_run(path: Path) -> BinaryIO:
 
 
 def target_to_write(path: Path) -> str:
-    """Resolve `path`. As root, refuse a link to a folder that the link's owner may not write to.
+    """Return `path` with its symbolic links resolved, for a file that is about to be written.
+
+    When running as root, refuse a link that leads into a folder that the link's owner may not write
+    to.
 
     Raises:
-        OSError: it is refused, or its folder does not exist.
+        OSError: the path is refused, or its folder does not exist.
     """
     if os.geteuid() != 0:
         return os.path.realpath(str(path))
     with ExitStack() as stack:
         walk = _Walk(Path(str(path)), stack)
-    for others in walk.link_owners:
+    for other_users in walk.link_owners:
         folder = walk.folders[-1]
-        if folder.st_mode & stat.S_ISVTX or not others.may(folder, os.W_OK):
-            raise _refusal(path, others, "write")
+        # In a sticky folder such as /tmp, write access does not extend to other users' files.
+        if folder.st_mode & stat.S_ISVTX or not other_users.may(folder, os.W_OK):
+            raise _refusal(path, other_users, "write")
     return walk.real_path
 
 
 def is_trusted(uid: int) -> bool:
-    """Return whether this is root or our own user; in a user namespace, root has another id."""
+    """Return whether `uid` is root or our own user.
+
+    The owner of `/` counts as root, because root has another id in a user namespace.
+    """
     return uid in (0, os.geteuid(), os.stat("/").st_uid)
 
 
-def _refusal(path: Path, others: _Others, verb: str) -> OSError:
+def _refusal(path: Path, users: _Others, verb: str) -> OSError:
     reason = (
-        f"refusing to {verb} it: {others.name} can choose this path, by a link or a setting, but"
+        f"refusing to {verb} it: {users.name} can choose this path, by a link or a setting, but"
         f" may not {verb} the file; name the file itself, or change its permissions"
     )
     return OSError(errno.EACCES, reason, str(path))
 
 
 class _Walk:
-    """Resolves a path through open descriptors, so that no checked component can be swapped.
+    """Resolves a path one component at a time, and records which other users can influence it.
+
+    It works through open descriptors, so that a component cannot be swapped after it was checked.
+    They stay open until the `ExitStack` is closed.
 
     Attributes:
-        folder, name: the descriptor of the last folder, and the name of the file in it.
-        folders: all folders on the way.
-        link_owners: the other users whose links were followed.
-        writers: all others who can change the file, or where the path leads.
-        last_writers: those who can put a file into the last folder.
+        folder: the descriptor of the last folder.
+        name: the name of the file in that folder.
+        folders: the `stat` results of all folders on the way.
+        link_owners: the other users whose symbolic links were followed.
+        writers: all other users who can change the file, or where the path leads.
+        last_writers: the other users who can put a file into the last folder.
     """
 
     def __init__(self, path: Path, stack: ExitStack) -> None:
@@ -141,6 +167,7 @@ class _Walk:
         self.folder = -1
         self.name = "."
         self._above = "/"
+        """The path of the last folder, without links."""
         self._stack = stack
         self._follow([*reversed(Path(os.fspath(path)).absolute().parts)])
 
@@ -150,65 +177,76 @@ class _Walk:
         return os.path.normpath(os.path.join(self._above, self.name))
 
     def _follow(self, parts: list[str]) -> None:
-        links = 0
+        """Walk the components in `parts`, a stack whose last item is the next component."""
+        link_count = 0
         while parts:
             self.name = parts.pop()
             try:
-                found = os.open(self.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=self.folder)
+                component_fd = os.open(self.name, os.O_PATH | os.O_NOFOLLOW, dir_fd=self.folder)
             except FileNotFoundError:
                 if parts:
                     raise
-                return
-            self._stack.callback(os.close, found)
-            about = os.fstat(found)
-            if stat.S_ISLNK(about.st_mode):
-                if (links := links + 1) > LINKS_MAX:
-                    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-                self.link_owners += self._owner_of(about)
-                self.writers += self._owner_of(about)
-                parts += reversed(Path(os.readlink("", dir_fd=found)).parts)
-                self.name = "."
-            elif parts:
-                self.folder = found
-                self._above = self.real_path
-                self.folders.append(about)
-                self.last_writers = [*self.writers_of(found, about)]
-                self.writers += self.last_writers
-            elif stat.S_ISREG(about.st_mode):
-                self.writers += self.writers_of(found, about)
+                return  # The file itself need not exist yet.
+            self._stack.callback(os.close, component_fd)
+            file_stat = os.fstat(component_fd)
 
-    def writers_of(self, descriptor: int, about: os.stat_result) -> Iterator[_Others]:
-        """Yield the others who can change an open file or folder."""
+            if stat.S_ISLNK(file_stat.st_mode):
+                link_count += 1
+                if link_count > LINKS_MAX:
+                    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+                self.link_owners += self._owner_of(file_stat)
+                self.writers += self._owner_of(file_stat)
+                # Continue with the link's target. The empty name reads the link that is open.
+                parts += reversed(Path(os.readlink("", dir_fd=component_fd)).parts)
+                self.name = "."
+            elif parts:  # This is a folder on the way.
+                self.folder = component_fd
+                self._above = self.real_path
+                self.folders.append(file_stat)
+                self.last_writers = [*self.writers_of(component_fd, file_stat)]
+                self.writers += self.last_writers
+            elif stat.S_ISREG(file_stat.st_mode):
+                self.writers += self.writers_of(component_fd, file_stat)
+
+    def writers_of(self, descriptor: int, file_stat: os.stat_result) -> Iterator[_Others]:
+        """Yield the untrusted users and groups who can change an open file or folder."""
         if os.fstatvfs(descriptor).f_flag & os.ST_RDONLY:
             return
-        yield from self._owner_of(about)
-        if about.st_mode & stat.S_ISVTX and stat.S_ISDIR(about.st_mode):
-            return  # As in /tmp, only the owner of a file can replace it.
-        if about.st_mode & stat.S_IWOTH:
+        yield from self._owner_of(file_stat)
+        if file_stat.st_mode & stat.S_ISVTX and stat.S_ISDIR(file_stat.st_mode):
+            return  # In a sticky folder such as /tmp, users cannot replace each other's files.
+        if file_stat.st_mode & stat.S_IWOTH:
             yield self._others("every user", set(), set())
-        elif about.st_mode & stat.S_IWGRP and about.st_gid != 0:
-            name = str(about.st_gid)
+        elif file_stat.st_mode & stat.S_IWGRP and file_stat.st_gid != 0:
+            name = str(file_stat.st_gid)
             members = list[str]()
             with suppress(KeyError):
-                name, _, _, members = grp.getgrgid(about.st_gid)
-            users = [u for u in pwd.getpwall() if u.pw_gid == about.st_gid or u.pw_name in members]
+                name, _, _, members = grp.getgrgid(file_stat.st_gid)
+            users = [
+                user
+                for user in pwd.getpwall()
+                if user.pw_gid == file_stat.st_gid or user.pw_name in members
+            ]
             uids = {user.pw_uid for user in users}
-            if uids != {os.geteuid()}:  # Many users have a group of their own.
-                yield self._others(f"group {name}", uids - {0}, {about.st_gid})
+            # Many users have a private group. If we are its only member, it adds no writer.
+            if uids != {os.geteuid()}:
+                yield self._others(f"group {name}", uids - {0}, {file_stat.st_gid})
 
-    def _owner_of(self, about: os.stat_result) -> list[_Others]:
-        if is_trusted(about.st_uid):
+    def _owner_of(self, file_stat: os.stat_result) -> list[_Others]:
+        """Return a list with the owner of a file, or an empty list if the owner is trusted."""
+        if is_trusted(file_stat.st_uid):
             return []
-        name = str(about.st_uid)
-        gids = {about.st_gid} - {0}
+        name = str(file_stat.st_uid)
+        gids = {file_stat.st_gid} - {0}
         with suppress(KeyError):
-            name = pwd.getpwuid(about.st_uid).pw_name
-        return [self._others(f"user {name}", {about.st_uid}, gids)]
+            name = pwd.getpwuid(file_stat.st_uid).pw_name
+        return [self._others(f"user {name}", {file_stat.st_uid}, gids)]
 
     def _others(self, name: str, uids: set[int], gids: set[int]) -> _Others:
+        """Describe the users `uids`, adding all of their groups to `gids`."""
         for uid in uids:
             with suppress(KeyError):
                 user = pwd.getpwuid(uid)
                 gids.update(os.getgrouplist(user.pw_name, user.pw_gid))
-        reached = frozenset((each.st_dev, each.st_ino) for each in self.folders)
+        reached = frozenset((folder.st_dev, folder.st_ino) for folder in self.folders)
         return _Others(name, frozenset(uids), frozenset(gids), reached)

@@ -1,8 +1,12 @@
-"""Imports modules from a node's copy of its program, because an installation replaces the files.
+"""Imports modules from the snapshot that a node keeps of its own program.
 
-The copy is one file, written by `kept_program`. It holds the location of its index, the code of
-this module, the content of the files, and the index. The index's location is written last; until
-then modules come from the disk. Modules keep their paths, so tracebacks look as usual.
+Installing another release replaces the files on disk, while the node and its children must go on
+importing the release that they started with.
+
+The snapshot is a single file, written by `kept_program`. It holds the location of its index, the
+code of this module, the contents of the program's files, and the index. The location of the index
+is written last; until then, modules come from the disk. Modules keep their original paths, so
+tracebacks look as usual.
 
 A child process runs this module before any other, so it imports only the standard library.
 """
@@ -20,16 +24,20 @@ from importlib.machinery import (
 )
 from importlib.util import spec_from_file_location
 
-TYPE_CHECKING = False  # Small helpers run this module too, and `typing` is slow to import.
+# Small helper processes run this module too, and `typing` is slow to import.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
 INDEX_PLACE = struct.Struct("=QQ")
-"""The length and the offset of the index."""
+"""The header of the snapshot: the length and the offset of the index, or zeros if incomplete."""
 
 
 def pack_by_folder(table: dict[str, tuple[float, int]]) -> dict[str, bytes]:
-    """Marshal `{path: pair}` into one blob per folder; objects would take ten times the memory."""
+    """Marshal a table of `{path: pair of numbers}` into one blob for each folder.
+
+    As Python objects, the table would take ten times the memory.
+    """
     folders: dict[str, dict[str, tuple[float, int]]] = {}
     for path, numbers in table.items():
         folder, _, name = path.rpartition("/")
@@ -38,19 +46,22 @@ def pack_by_folder(table: dict[str, tuple[float, int]]) -> dict[str, bytes]:
 
 
 def _look_up(packed: dict[str, bytes], path: str) -> "tuple[Any, int] | None":
+    """Return the pair that a table from `pack_by_folder` has for `path`, or None."""
     folder, _, name = path.rpartition("/")
     return marshal.loads(packed[folder]).get(name) if folder in packed else None
 
 
 class KeptFiles:
-    """The copy as one process reads it, and the finder of its top-level modules.
+    """Reads the snapshot, and serves as the `sys.meta_path` finder of its top-level modules.
 
     Attributes:
-        homes: the folder that contains each top-level module.
+        homes: the folder that contains each top-level module, by the module's name. It is empty
+            until the index has been loaded.
         folders: the folders of all packages.
-        sources: the time and the size of each source file, to which its bytecode refers; packed.
-        places: the length and the offset of each file's content; packed.
-        extensions: an open descriptor of each compiled module.
+        sources: the mtime and the size of each source file, against which Python validates its
+            bytecode; packed by `pack_by_folder`.
+        places: the length and the offset of each file's content; packed by `pack_by_folder`.
+        extensions: an open descriptor of each extension module, by its path.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -62,37 +73,48 @@ class KeptFiles:
         self.extensions: dict[str, int] = {}
 
     def is_complete(self) -> bool:
-        """Return whether the copy has been written; from then on imports use it."""
+        """Return whether the snapshot has been written completely.
+
+        The first call that finds it complete loads the index. From then on, imports use the
+        snapshot.
+        """
         if not self.homes:
             length, offset = INDEX_PLACE.unpack(os.pread(self.descriptor, INDEX_PLACE.size, 0))
             if length:
                 index = marshal.loads(os.pread(self.descriptor, length, offset))
-                self.folders, self.extensions = index["folders"], index["extensions"]
-                self.sources, self.places = index["sources"], index["places"]
-                sys.path_importer_cache.update({f: _KeptFolder(f, self) for f in self.folders})
+                self.folders = index["folders"]
+                self.extensions = index["extensions"]
+                self.sources = index["sources"]
+                self.places = index["places"]
+                # Python finds submodules through the finder of their package's folder.
+                sys.path_importer_cache.update(
+                    {folder: _KeptFolder(folder, self) for folder in self.folders}
+                )
                 self.homes = index["homes"]
         return bool(self.homes)
 
     def read(self, path: str) -> bytes | None:
-        """Return the content that `path` had; None if it is not in the copy."""
-        place = _look_up(self.places, path) if self.is_complete() else None
-        return None if place is None else os.pread(self.descriptor, *place)
+        """Return the content of the file `path` in the snapshot; None if it is not there."""
+        length_and_offset = _look_up(self.places, path) if self.is_complete() else None
+        return None if length_and_offset is None else os.pread(self.descriptor, *length_and_offset)
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Find a top-level module, as an item of `sys.meta_path`."""
-        is_kept = self.is_complete() and name in self.homes
-        return self.find_in(self.homes[name], name) if is_kept else None
+        is_in_snapshot = self.is_complete() and name in self.homes
+        return self.find_in(self.homes[name], name) if is_in_snapshot else None
 
     def find_in(self, folder: str, name: str) -> ModuleSpec | None:
-        """Find a module among the files that `folder` had, in the same order as Python."""
+        """Find a module among the snapshot's files of `folder`, in the same order as Python."""
         stem = os.path.join(folder, name.rpartition(".")[2])
-        for start in (os.path.join(stem, "__init__"), stem):
-            for path in (start + suffix for suffix in EXTENSION_SUFFIXES):
+        for base_path in (os.path.join(stem, "__init__"), stem):
+            for path in (base_path + suffix for suffix in EXTENSION_SUFFIXES):
                 if path in self.extensions:
                     loader = ExtensionFileLoader(name, _still_at(path, self.extensions[path]))
                     return spec_from_file_location(name, loader.path, loader=loader)
-            if _look_up(self.sources, path := f"{start}.py"):
+            if _look_up(self.sources, path := f"{base_path}.py"):
                 return spec_from_file_location(name, path, loader=_KeptSource(name, path, self))
+
+        # A folder without `__init__` is a namespace package.
         if stem not in self.folders:
             return None
         namespace = ModuleSpec(name, None)
@@ -101,7 +123,11 @@ class KeptFiles:
 
 
 def _still_at(path: str, descriptor: int) -> str:
-    """Return a path to the open file; prefer `path`, as its libraries may lie next to it."""
+    """Return a path by which to load the extension module that is open as `descriptor`.
+
+    That is `path` unless the file has been replaced, because the module's libraries may lie next to
+    it.
+    """
     try:
         if os.path.samestat(os.stat(path), os.fstat(descriptor)):
             return path
@@ -111,7 +137,7 @@ def _still_at(path: str, descriptor: int) -> str:
 
 
 class _KeptFolder(FileFinder):
-    """Finds the modules that a package had, and none that an installation has added."""
+    """Finds the modules of a package in the snapshot, and none that were installed later."""
 
     def __init__(self, path: str, files: KeptFiles) -> None:
         super().__init__(path)
@@ -122,17 +148,18 @@ class _KeptFolder(FileFinder):
 
 
 class _KeptSource(SourceFileLoader):
-    """Loads a module from its bytecode or its source in the copy."""
+    """Loads a module from its bytecode or its source in the snapshot."""
 
     def __init__(self, name: str, path: str, files: KeptFiles) -> None:
         super().__init__(name, path)
         self._files = files
 
     def get_data(self, path: str) -> bytes:
-        kept = self._files.read(path)
-        if kept is None and path.endswith(".pyc") and not self._is_installed():
+        content = self._files.read(path)
+        # If the source has been replaced, the bytecode on disk may belong to the new source.
+        if content is None and path.endswith(".pyc") and not self._is_installed():
             raise FileNotFoundError(path)
-        return super().get_data(path) if kept is None else kept
+        return super().get_data(path) if content is None else content
 
     def path_stats(self, path: str) -> dict[str, float]:
         return dict(zip(("mtime", "size"), _look_up(self._files.sources, path) or (), strict=True))
@@ -143,6 +170,7 @@ class _KeptSource(SourceFileLoader):
             super().set_data(path, data, _mode=_mode)
 
     def _is_installed(self) -> bool:
+        """Return whether the source on disk still has the mtime and size that the snapshot has."""
         try:
             return super().path_stats(self.path) == self.path_stats(self.path)
         except OSError:
@@ -150,32 +178,35 @@ class _KeptSource(SourceFileLoader):
 
 
 def in_use() -> KeptFiles | None:
-    """Return the copy of this process, if it has one."""
-    return next((each for each in sys.meta_path if isinstance(each, KeptFiles)), None)
+    """Return the snapshot that this process imports from, if it has one."""
+    return next((finder for finder in sys.meta_path if isinstance(finder, KeptFiles)), None)
 
 
 def package_file(package: str, name: str) -> bytes:
     """Return a data file of an imported package, as it was when the node started."""
     module = sys.modules[package]
-    files = in_use()
+    snapshot = in_use()
     path = os.path.join(module.__path__[0], name)
-    kept = None if files is None else files.read(path)
-    return module.__loader__.get_data(path) if kept is None else kept  # type: ignore[union-attr]  # files and archives have it
+    content = None if snapshot is None else snapshot.read(path)
+    return module.__loader__.get_data(path) if content is None else content  # type: ignore[union-attr]  # files and archives have it
 
 
 def run_child(descriptor: int) -> None:
-    """Use the parent's copy, and run the rest of the command line: `-m MODULE …` or `PATH …`."""
+    """Start a child process: import from the parent's snapshot, and run the command line.
+
+    The arguments are `-m MODULE …` or `PATH …`, as for Python itself.
+    """
     import runpy
 
-    files = KeptFiles(descriptor)
-    sys.meta_path.insert(0, files)
+    snapshot = KeptFiles(descriptor)
+    sys.meta_path.insert(0, snapshot)
     is_module = sys.argv[1] == "-m"
     del sys.argv[: 2 if is_module else 1]
     target = sys.argv[0]
     if is_module:
         runpy.run_module(target, run_name="__main__", alter_sys=True)
-    elif files.is_complete():
-        code = _KeptSource("__main__", target, files).get_code("__main__")
+    elif snapshot.is_complete():
+        code = _KeptSource("__main__", target, snapshot).get_code("__main__")
         assert code is not None
         exec(code, {"__name__": "__main__"})
     else:  # `runpy.run_path` would import more than a small helper needs.

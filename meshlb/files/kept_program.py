@@ -1,12 +1,12 @@
-"""Makes a node's own copy of its program, so that an installation changes nothing that runs.
+"""Takes a snapshot of a node's program, so that an installation does not affect the running node.
 
 Otherwise, after `pip install --upgrade`, a lazy import or a new worker would mix two releases. The
-copy is one unnamed file, which disappears with the last process that has it open. Compiled modules
-are large, so they are only held open: installers replace files, and do not write into them.
-`kept_imports` reads the copy.
+snapshot is one unnamed file, which disappears with the last process that has it open. Extension
+modules are large, so they are only held open; that suffices because installers replace files, and
+do not write into them. `kept_imports` reads the snapshot.
 
-`begin` opens all descriptors before there is a child to inherit them. `complete` does the work,
-once clients are served.
+There are two steps. `begin` opens all descriptors, before there is a child that has to inherit
+them. `complete` copies the files, once the node is serving clients.
 """
 
 import marshal
@@ -33,7 +33,7 @@ PACKAGES: Final = (
     *("starlette", "structlog", "trio", "trio_websocket", "typing_extensions"),
     *("typing_inspection", "urllib3", "wsproto", "zstandard"),
 )
-"""All that a node may need besides the standard library. A test runs without anything else."""
+"""The packages that a node may need besides the standard library. A test runs with only these."""
 
 UNUSED: Final = frozenset(
     {
@@ -42,14 +42,17 @@ UNUSED: Final = frozenset(
         *("zstandard/_cffi", "charset_normalizer/cli"),
     }
 )
-"""Unused `parent/name` entries, which are not copied, to save space and descriptors."""
+"""The `parent/name` of unused folders and files; skipping them saves space and descriptors."""
 
 RUN_AS_TEXT: Final = ("/crash_cleanup.py", "/stand_in.py")
-"""The modules of which the source is kept, because helpers get it as their program."""
+"""The modules that are kept as source, because helper processes get that text as their program."""
 
 DISK: Final = "/var/tmp"
 FREE_BYTES_MIN: Final = 256 << 20
-"""The room that `DISK` must have, some ten times the copy; otherwise the copy is in memory."""
+"""The free space that `DISK` must have to hold the snapshot, about ten times the snapshot's size.
+
+With less, the snapshot is kept in memory.
+"""
 
 _CHILD_BOOTSTRAP: Final = (
     "import marshal,os,sys;"
@@ -58,18 +61,24 @@ _CHILD_BOOTSTRAP: Final = (
     "exec(code,vars(module));"
     "module.run_child({fd})"
 )
-"""The program for a child's `python -c`. It loads `kept_imports` from the copy, because the
-installed file may belong to another release. It is one line, as `ps` shows it."""
+"""The program for a child's `python -c`.
+
+It loads `kept_imports` from the snapshot, because the installed file may belong to another release.
+It is written as one line, because `ps` shows it.
+"""
 
 
 class _Copy(KeptFiles):
-    """The copy in the process that writes it."""
+    """The snapshot in the node's main process, which writes it as well as reading it."""
 
     def __init__(self) -> None:
-        """List the files, and open the compiled modules."""
+        """Write the header, list the files to copy, and open the extension modules."""
         super().__init__(_unnamed_file())
         self._homes: dict[str, str] = {}
+        """The future value of `homes`, which has to stay empty until the snapshot is complete."""
         self._paths: list[str] = []
+        """The files that have yet to be copied."""
+
         name = kept_imports.__name__
         code = marshal.dumps(kept_imports.__loader__.get_code(name))  # type: ignore[union-attr]  # files and archives have it
         self._header = bytes(INDEX_PLACE.size) + code
@@ -88,27 +97,28 @@ class _Copy(KeptFiles):
             raise
 
     def descriptors(self) -> list[int]:
+        """Return the descriptors that a child has to inherit in order to use the snapshot."""
         return [self.descriptor, *self.extensions.values()]
 
     def _list_package(self, name: str) -> None:
         spec = find_spec(name)
         if spec is None or (spec.origin or "").endswith(".pyc"):
-            return
+            return  # It is not installed, or only as bytecode.
         folders = [*filter(os.path.isdir, spec.submodule_search_locations or ())]
         for folder in folders:
             self._list_folder(folder, with_data=name == "meshlb")
         if len(folders) == 1:
             self._homes[name] = os.path.dirname(folders[0])
-        elif spec.origin is not None and os.path.isfile(spec.origin):
+        elif spec.origin is not None and os.path.isfile(spec.origin):  # It is a single module.
             self._homes[name] = os.path.dirname(spec.origin)
             self._list_file(spec.origin, with_data=False)
 
     def _list_folder(self, folder: str, *, with_data: bool) -> None:
         self.folders.add(folder)
-        own_name = os.path.basename(folder)
+        folder_name = os.path.basename(folder)
         for entry in list(os.scandir(folder)):
             stem = entry.name.partition(".")[0]
-            if stem in ("", "__pycache__") or f"{own_name}/{stem}" in UNUSED:
+            if stem in ("", "__pycache__") or f"{folder_name}/{stem}" in UNUSED:
                 continue
             if entry.is_dir():
                 self._list_folder(entry.path, with_data=with_data)
@@ -117,61 +127,67 @@ class _Copy(KeptFiles):
 
     def _list_file(self, path: str, *, with_data: bool) -> None:
         if path.endswith(".so"):
+            # Skip libraries that this Python cannot import, such as builds for other versions.
             if "." + os.path.basename(path).partition(".")[2] in EXTENSION_SUFFIXES:
                 self.extensions[path] = os.open(path, os.O_RDONLY)
         elif with_data or path.endswith(".py"):
             self._paths.append(path)
 
     def write(self) -> None:
-        """Copy the files, and then make them known to all processes."""
+        """Copy the files, and then publish the index, from which all processes find them."""
         try:
             self._write_all()
         except OSError:
-            os.ftruncate(self.descriptor, len(self._header))  # The disk may be full.
+            # The disk may be full, so give the space back.
+            os.ftruncate(self.descriptor, len(self._header))
             raise
 
     def _write_all(self) -> None:
-        sources: dict[str, tuple[float, int]] = {}
-        places: dict[str, tuple[float, int]] = {}
+        source_stats: dict[str, tuple[float, int]] = {}
+        content_ranges: dict[str, tuple[float, int]] = {}
         with open(self.descriptor, "wb", buffering=1 << 16, closefd=False) as file:
             offset = file.seek(len(self._header))
             for path in self._paths:
                 if path.endswith(".py"):
                     stat = os.stat(path)
-                    sources[path] = stat.st_mtime, stat.st_size
-                    kept_path, content = _form_to_keep(path, stat)
+                    source_stats[path] = stat.st_mtime, stat.st_size
+                    stored_path, content = _form_to_keep(path, stat)
                 else:
-                    kept_path = path
+                    stored_path = path
                     content = _read(path)
-                places[kept_path] = len(content), offset
+                content_ranges[stored_path] = len(content), offset
                 offset += file.write(content)
             index = {  # `KeptFiles` describes these.
                 "homes": self._homes,
                 "folders": self.folders,
-                "sources": pack_by_folder(sources),
-                "places": pack_by_folder(places),
+                "sources": pack_by_folder(source_stats),
+                "places": pack_by_folder(content_ranges),
                 "extensions": self.extensions,
             }
-            length = file.write(marshal.dumps(index))
+            index_length = file.write(marshal.dumps(index))
+
+        # If this very file has changed, an installation has run, and the copies may mix releases.
         if os.stat(__file__).st_ctime_ns != self._stat_at_start.st_ctime_ns:
             raise OSError(0, "they were replaced while the node started")
-        os.pwrite(self.descriptor, INDEX_PLACE.pack(length, offset), 0)
+        os.pwrite(self.descriptor, INDEX_PLACE.pack(index_length, offset), 0)
         self._paths = []
 
 
 def _form_to_keep(path: str, stat: os.stat_result) -> tuple[str, bytes]:
-    """Return the path and content of a module's bytecode if up to date (PEP 552), or its source."""
-    cached = cache_from_source(path)
-    stamp = struct.pack("<4xII", int(stat.st_mtime) & 0xFFFFFFFF, stat.st_size)
+    """Return the path and content of a module's bytecode if up to date, else of its source."""
+    bytecode_path = cache_from_source(path)
+    # The header of a .pyc file after its magic number: no flags, the source's mtime and size (PEP
+    # 552).
+    expected_header = struct.pack("<4xII", int(stat.st_mtime) & 0xFFFFFFFF, stat.st_size)
     with suppress(OSError):
-        bytecode = b"" if path.endswith(RUN_AS_TEXT) else _read(cached)
-        if bytecode.startswith(MAGIC_NUMBER + stamp):
-            return cached, bytecode
+        bytecode = b"" if path.endswith(RUN_AS_TEXT) else _read(bytecode_path)
+        if bytecode.startswith(MAGIC_NUMBER + expected_header):
+            return bytecode_path, bytecode
     return path, _read(path)
 
 
 def _read(path: str) -> bytes:
-    """Read a file with few system calls: after each, a thread waits for the interpreter lock."""
+    """Read a file with few system calls, since a thread has to wait for the GIL after each."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         return b"".join(iter(lambda: os.read(descriptor, 1 << 16), b""))
@@ -180,6 +196,7 @@ def _read(path: str) -> bytes:
 
 
 def _unnamed_file() -> int:
+    """Return the descriptor of a new temporary file: on `DISK` if possible, otherwise in memory."""
     with suppress(OSError):
         if shutil.disk_usage(DISK).free >= FREE_BYTES_MIN:
             with tempfile.TemporaryFile(dir=DISK) as file:
@@ -188,32 +205,35 @@ def _unnamed_file() -> int:
 
 
 def begin() -> None:
-    """Prepare the copy, unless this process has one.
+    """Prepare the snapshot, unless this process already has one.
 
     Raises:
-        OSError: there will be none, and modules come from the installed files.
+        OSError: there will be no snapshot, and modules come from the installed files.
     """
     if kept_imports.in_use() is None:
         sys.meta_path.insert(0, _Copy())
 
 
 def complete() -> None:
-    """Write the copy, if it has been begun and is not complete; any thread may call this.
+    """Write the snapshot, if `begin` has prepared it and it is not complete yet.
+
+    Any thread may call this.
 
     Raises:
-        OSError: modules still come from the installed files.
+        OSError: the snapshot could not be written, so modules still come from the installed files.
     """
-    copy = kept_imports.in_use()
-    if isinstance(copy, _Copy) and not copy.is_complete():
-        copy.write()
+    snapshot = kept_imports.in_use()
+    if isinstance(snapshot, _Copy) and not snapshot.is_complete():
+        snapshot.write()
 
 
 def child_python(*options: str) -> tuple[list[str], list[int]]:
-    """Return a command for a Python that uses the copy, and the descriptors that it must inherit.
+    """Return the command for a child Python that uses the snapshot, and the descriptors to pass.
 
-    Add `-m` and a module, or the path of a module, and then its arguments.
+    `options` are options of the interpreter. The caller appends `-m` and a module, or the path of a
+    module, and then its arguments.
     """
-    copy = kept_imports.in_use()
-    if not isinstance(copy, _Copy):
+    snapshot = kept_imports.in_use()
+    if not isinstance(snapshot, _Copy):
         return [sys.executable, *options], []
-    return [sys.executable, *options, "-c", copy.bootstrap], copy.descriptors()
+    return [sys.executable, *options, "-c", snapshot.bootstrap], snapshot.descriptors()

@@ -1,7 +1,8 @@
-"""Looks paths up with `openat2`, which Python lacks: without a disk, or without following links.
+"""Wraps `openat2`, which Python lacks, to look up paths without disk I/O or without links.
 
-The kernel caches failed look-ups, and forgets one at the moment when the name is created.
-`openat2` with `RESOLVE_CACHED` (Linux 5.12) answers from that cache, or else fails with EAGAIN.
+The kernel caches failed look-ups (negative dentries), and drops such an entry at the moment when
+the name is created. With `RESOLVE_CACHED` (Linux 5.12), `openat2` answers from that cache, or else
+fails with EAGAIN. So the event loop can learn that a file is missing without blocking.
 """
 
 import ctypes
@@ -13,21 +14,25 @@ from typing import Final
 
 _OPENAT2: Final = 437
 _HAS_THAT_NUMBER: Final = not platform.machine().startswith(("mips", "alpha"))
+"""Whether `_OPENAT2` is the right system call number; MIPS and Alpha use other numbers."""
 _AT_FDCWD: Final = -100
 _RESOLVE_NO_SYMLINKS: Final = 0x04
 _RESOLVE_CACHED: Final = 0x20
 
-# With O_PATH the file itself is not opened, which might wait for a device or a server.
+# This is a `struct open_how`: flags, mode, resolve. With O_PATH the file itself is not opened,
+# which might wait for a device or a server.
 _HOW: Final = struct.pack("=QQQ", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_CACHED)
 _HOW_BYTES: Final = ctypes.c_size_t(len(_HOW))
 
-# `PyDLL` keeps the interpreter's lock, which a busy thread would be slow to give back.
+# `PyDLL` holds on to the GIL during the call, because a busy thread would be slow to give it back.
 _syscall: Final = ctypes.PyDLL(None, use_errno=True).syscall
 _blocking_syscall: Final = ctypes.CDLL(None, use_errno=True).syscall
 
 
 def is_known_missing(path: bytes) -> bool:
-    """Return whether it is certain that nothing exists at `path`, which has no zero byte.
+    """Return whether the kernel's cache shows that nothing exists at `path`.
+
+    `path` must not contain a zero byte.
 
     False does not mean that the file exists. It is also the answer if the name has not been looked
     up lately, if the file system caches no missing names (tmpfs), and if the kernel or a sandbox
@@ -43,9 +48,10 @@ def is_known_missing(path: bytes) -> bool:
 
 
 def open_without_links(path: bytes, flags: int) -> int | None:
-    """Open `path`, which has no zero byte; this may wait for a disk.
+    """Open `path` without following symbolic links, and return the descriptor.
 
-    Return None if any part of it is a symbolic link, or if the call fails for another reason.
+    Return None if any component is a symbolic link, or if the call fails for another reason. This
+    may block on a disk. `path` must not contain a zero byte.
 
     Raises:
         FileNotFoundError: nothing exists at `path`.

@@ -12,11 +12,11 @@ SHARED_MEMORY: Final = Path("/dev/shm")
 
 
 def memory_file(size_bytes: int = 0) -> int:
-    """Return the descriptor of a new file, all zeros; the caller owns it.
+    """Create a file in memory, filled with zeros, and return a descriptor that the caller owns.
 
-    A Python that was built for old systems, such as uv installs, lacks `memfd_create`, and a
-    sandbox may forbid it. Then this is an unnamed temporary file, in shared memory if that is
-    writable.
+    A Python that was built for old systems, such as the one that uv installs, lacks `memfd_create`,
+    and a sandbox may forbid that call. The fallback is an unnamed temporary file, in /dev/shm if
+    that is writable.
     """
     try:
         descriptor = os.memfd_create("meshlb")
@@ -31,13 +31,13 @@ def memory_file(size_bytes: int = 0) -> int:
 
 
 def path_of(descriptor: int) -> Path:
-    """Return the path of the file, which is valid only in this process."""
+    """Return a path to the open file `descriptor`, which is valid only in this process."""
     return Path(f"/proc/self/fd/{descriptor}")
 
 
 @contextmanager
 def file_with(content: bytes) -> Iterator[Path]:
-    """Yield the path of a file with `content`, which is valid within the `with` block."""
+    """Yield the path of a file in memory that holds `content`, for the duration of the block."""
     with open(memory_file(), "wb") as file:
         file.write(content)
         file.flush()

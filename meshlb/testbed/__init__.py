@@ -1,6 +1,6 @@
-"""Uses a cluster as its users do, for `meshlb drill` and `meshlb demo`.
+"""Exercises a cluster as its users do, for `meshlb demo` and for `meshlb drill` (failure tests).
 
-`clients` reconnect through any node, and `judgement` decides whether they reached the right
-backend. `machines` are three nodes with floating addresses, one of which can be lost; each runs as
-a `child`. Nothing here is part of a node.
+`clients` has simulated clients that reconnect through any node, and `judgement` decides whether
+they reached the right backend. `machines` simulates three machines with floating IP addresses, one
+of which can be cut off. `child` runs each node as a subprocess. Nothing here is part of a node.
 """

@@ -1,4 +1,4 @@
-"""A process of a demo or a drill: started, watched, and never left behind.
+"""Runs the subprocesses of a demo or a drill, and makes sure that none is left behind.
 
 An orderly stop sends SIGTERM first. If the parent dies, the kernel kills the child.
 """
@@ -18,11 +18,11 @@ import trio
 from meshlb.net.addresses import namespaces
 
 GRACE_S: Final = 6.0
-"""How long a process may take to end after SIGTERM."""
+"""How long a process may take to exit after SIGTERM, before it is killed."""
 POLL_S: Final = 0.02
-"""The time between two checks whether the process has ended.
+"""The time between two checks of whether the process has exited.
 
-Old kernels, and Pythons that were built for them, lack pidfd_open(2), which would report it.
+Polling is needed because old kernels, and Pythons that were built for them, lack pidfd_open(2).
 """
 LOG_TAIL_LINES: Final = 8
 PR_SET_PDEATHSIG: Final = 1
@@ -31,14 +31,17 @@ _LIBC: Final = ctypes.CDLL(None)
 
 
 def begin(network: int | None = None) -> None:
-    """Prepare the child before its program starts; this must do nothing that takes a lock."""
+    """Have the child killed when its parent dies, and move it to the namespace `network`, if any.
+
+    This is a `preexec_fn`, which runs between fork and exec, so it must not take any lock.
+    """
     _LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if network is not None:
         namespaces.enter(network)
 
 
 class Child:
-    """A Python module that runs as a process, and can be started again after its end.
+    """A Python module that runs as a subprocess, and can be started again after it has exited.
 
     Attributes:
         name: the name of the node or backend that the process runs.
@@ -47,7 +50,12 @@ class Child:
     def __init__(
         self, name: str, arguments: Sequence[str], log: Path, *, network: int | None = None
     ) -> None:
-        """Start nothing yet; `network` is the descriptor of a namespace for it to run in."""
+        """Describe the process, without starting it.
+
+        Args:
+            arguments: the module for `python -m`, followed by its arguments.
+            network: the descriptor of a network namespace in which to run it.
+        """
         self.name = name
         self._network = network
         self._arguments = [sys.executable, "-m", *arguments]
@@ -82,7 +90,7 @@ class Child:
             )
 
     async def wait(self) -> int:
-        """Wait for the end of the process; return its exit status, negative for a signal."""
+        """Wait until the process exits; return its exit status, which is negative for a signal."""
         assert self._process is not None
         while (status := self._process.poll()) is None:  # noqa: ASYNC110 - see POLL_S
             await trio.sleep(POLL_S)
@@ -112,7 +120,7 @@ class Child:
 
 
 def ending(status: int) -> str:
-    """Describe how a process ended."""
+    """Describe the exit `status` of a process, as in "exited with 1"."""
     return (
         f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with {status}"
     )

@@ -1,4 +1,4 @@
-"""Clients with a session, which behave as browsers do and reconnect through any node."""
+"""Helpers for simulated clients, which keep cookies and reconnect through any node."""
 
 import random
 import time
@@ -65,19 +65,19 @@ class ClientSession:
 
 
 class RequestPacer:
-    """Gives all clients together `rate` turns per second, in order of arrival, without bursts."""
+    """A rate limiter for `rate` requests per second, in order of arrival and without bursts."""
 
     def __init__(self, rate: float) -> None:
         self._every_s = 1 / rate
         self._next_at = 0.0
 
     async def turn(self) -> None:
-        """Wait for a turn; unused turns are not made up for later."""
-        at = max(trio.current_time(), self._next_at)
-        self._next_at = at + self._every_s
-        await trio.sleep_until(at)
+        """Wait until the next request may be sent. Idle time earns no credit for later requests."""
+        send_at = max(trio.current_time(), self._next_at)
+        self._next_at = send_at + self._every_s
+        await trio.sleep_until(send_at)
 
 
 def another(nodes: Sequence[N], former: N | None) -> N:
-    """Return a random node to reconnect to; not `former`, unless it is the only one."""
+    """Return a random node to reconnect to, other than the previous one if there is a choice."""
     return random.choice([node for node in nodes if node != former] or nodes)

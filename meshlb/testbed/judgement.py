@@ -1,8 +1,10 @@
-"""Decides whether a session was served as promised, for `meshlb drill` and the demo. Pure.
+"""Decides whether a client's session was served as meshlb promises, for drills and the demo.
 
-A session may leave its backend only for a reason: an outage of that backend, as reported by any
-node. Whatever the reason, its user must notice neither a worse response nor a long wait. Times are
-passed in, as seconds of one clock.
+A session may leave its backend only during an outage of that backend, as reported by any node. Even
+then, its user must get neither a worse response than before nor a long wait. The checks rely on the
+session's pin, the stick-table entry that binds it to a backend.
+
+This module does no I/O. Times are passed in, as seconds on one clock.
 """
 
 from collections import defaultdict, deque
@@ -14,17 +16,17 @@ from meshlb.core.monitoring.comparison import is_worse_status
 from meshlb.records import dataclass
 
 CHANGES_MAX: Final = 100
-"""How many changes and interruptions are remembered of each session, the latest ones."""
+"""The number of backend changes, and of interruptions, that are kept per session (the latest)."""
 
 NEAR_S: Final = 10.0
-"""How far apart a change of backend and the outage that explains it may be.
+"""How far apart in time a change of backend and the outage that explains it may be.
 
-A session leaves a dead backend when a connection fails, some seconds before probes conclude that
-the backend is down; and not all nodes notice at the same moment.
+A session leaves a dead backend as soon as a connection fails, some seconds before health checks
+mark the backend as down. Besides, not all nodes notice an outage at the same moment.
 """
 
 OUTAGES_MAX: Final = 1_000
-"""How many outages are remembered of each backend."""
+"""The number of outages that are kept per backend (the latest)."""
 
 
 # Outages of backends -----------------------------------------------------------------------
@@ -32,13 +34,14 @@ OUTAGES_MAX: Final = 1_000
 
 @dataclass(frozen=True, slots=True)
 class BackendChange:
-    """A session that used one backend was found at another one."""
+    """The observation that a session has moved from one backend to another."""
 
     left: str
     """The backend that the session used before."""
     since: float
-    """When the session was last known to be there."""
+    """The time at which the session was last known to be at that backend."""
     until: float
+    """The time at which it was found at the other backend."""
     what: str
     """A description of the change, in one line."""
     excusable: bool = True
@@ -62,33 +65,39 @@ class Outages:
             lambda: deque(maxlen=OUTAGES_MAX)
         )
         self._known: set[str] = set()
+        """The names of all backends that any report has listed so far."""
 
     def note(self, backends: Iterable[Mapping[str, Any]], now: float) -> None:
-        """Record a node's report on its backends; `state` and `reason` are as in the admin API."""
-        seen = {str(backend["name"]): _trouble(backend) for backend in backends}
-        gone = dict.fromkeys(self._known - seen.keys(), "removed")
-        self._known |= seen.keys()
-        for name, why in {**seen, **gone}.items():
-            if why:
-                self.add(name, why, now)
+        """Record the outages in a node's report on its backends.
+
+        Each item has `name`, `state` and `reason` as in the admin API. A backend that an earlier
+        report listed, and that is missing now, counts as removed.
+        """
+        reasons = {str(backend["name"]): _trouble(backend) for backend in backends}
+        removed = dict.fromkeys(self._known - reasons.keys(), "removed")
+        self._known |= reasons.keys()
+        for name, reason in {**reasons, **removed}.items():
+            if reason:
+                self.add(name, reason, now)
 
     def add(self, backend: str, why: str, now: float) -> None:
-        """Record that `backend` is out of service, for the reason `why`."""
+        """Record that `backend` is out of service at the time `now`."""
         outages = self._by_backend[backend]
+        # Repeated reports of the same outage extend it.
         if outages and outages[-1].why == why and now - outages[-1].until < NEAR_S:
             outages[-1].until = now
         else:
             outages.append(ObservedOutage(why, now, now))
 
     def cause(self, backend: str, since: float, until: float) -> str:
-        """Return the outage that explains leaving `backend` in that period; "" if there is none."""
+        """Return the reason of an outage of `backend` in or near that period; "" if none."""
         for outage in self._by_backend.get(backend, ()):
             if outage.since <= until + NEAR_S and outage.until >= since - NEAR_S:
                 return outage.why
         return ""
 
     def fault(self, change: BackendChange) -> str:
-        """Describe `change` as a violation; return "" if an outage excuses it."""
+        """Return a description of `change` as a violation, or "" if an outage excuses it."""
         if not change.excusable:
             return change.what
         if self.cause(change.left, change.since, change.until):
@@ -97,7 +106,10 @@ class Outages:
 
 
 def _trouble(backend: Mapping[str, Any]) -> str:
-    """Return why a backend may lose its sessions now; a draining backend keeps them."""
+    """Return why a backend may lose its sessions now, or "" if it may not.
+
+    Draining is no such reason, because a draining backend keeps its sessions.
+    """
     if backend["state"] in ("down", "maintenance"):
         return str(backend["state"])
     return str(backend["reason"])
@@ -112,32 +124,33 @@ class ReportedPin:
 
     backend: str
     epoch: int = 0
-    """How often the pin was moved."""
+    """The number of times that the pin has been moved."""
     agreed: bool = True
-    """Whether primary and backup have agreed on it.
+    """Whether the two nodes that are responsible for the session key have agreed on the pin.
 
-    Any other pin may yet give way to an agreed one.
+    A pin without agreement may still be replaced by an agreed one.
     """
     pool: str = ""
     """The pool, if the session's route has several. Each pool counts its own epochs."""
 
 
 class SessionRecord:
-    """The history of one session: its requests, its pin, each change of its backend.
+    """The history of one session: its requests, its pin, and each change of its backend.
 
     Attributes:
         pin: the latest agreed pin; None while none is known.
         first: the backend of the first agreed pin.
-        settled: whether the last request was answered, and a node knew the pin then.
-        checked: whether a node could be asked for the pin after the last response.
-        failures: how many requests and WebSockets have failed.
+        settled: whether the last request succeeded, and a node knew the pin afterwards.
+        checked: whether any node could be asked for the pin after the last response.
+        failures: the number of requests and WebSockets that have failed.
         changes: the occasions on which the session was found at another backend.
-        interruptions_s: how long it took each time until the session was served again.
-        longest_wait_s: the longest time that it has waited for a good response, failures included.
-        best_status: the first status of the best class that it has got; 0 before any.
-        worse: how many of its responses were worse than that, or server errors.
-        first_worse: a description of the first of them.
+        interruptions_s: the time until the session was served again, for each failure or change.
+        longest_wait_s: the longest wait for a good response, including failed attempts.
+        best_status: the first status code of the best class (2xx, 3xx, …) so far; 0 before any.
+        worse: the number of responses that were of a worse class than that, or server errors.
+        first_worse: a description of the first such response.
         loss: a description of stored data that the session has lost, if any.
+        failing_since: the start of the current series of failures; None if there is none.
     """
 
     def __init__(self) -> None:
@@ -155,7 +168,9 @@ class SessionRecord:
         self.loss = ""
         self.failing_since: float | None = None
         self._answered_at = 0.0
+        """The time of the last good response."""
         self._answered_by = ""
+        """The name that the backend gave in its responses; empty if there is none to compare."""
 
     @property
     def affected(self) -> bool:
@@ -173,25 +188,29 @@ class SessionRecord:
         return self.failing_since is not None
 
     def accepts(self, status: int) -> bool:
-        """Record a response's status; return False if it is a server error or worse than before."""
+        """Record the status code of a response, and return whether it is acceptable.
+
+        It is not if it is a server error, or of a worse class than an earlier status.
+        """
         if not is_worse_status(status, self.best_status):
+            # A new best status is one compared with which the old best is worse.
             if not self.best_status or is_worse_status(self.best_status, status):
                 self.best_status = status
             return True
-        before = f" after {self.best_status}" if self.best_status else ""
-        self.reject(f"status {status}{before}")
+        comparison = f" after {self.best_status}" if self.best_status else ""
+        self.reject(f"status {status}{comparison}")
         return False
 
     def reject(self, response: str) -> None:
-        """Record a response that the user would have noticed."""
+        """Record a bad response that the user would have noticed; `response` describes it."""
         self.worse += 1
         self.first_worse = self.first_worse or response
 
     def waited(self, sent_at: float, now: float, *, idle_s: float = 0.0) -> tuple[float, float]:
-        """Record the wait for the request of `sent_at`; return its beginning and its length.
+        """Record the wait for the request sent at `sent_at`; return its start and its length.
 
-        The wait began with the first of the failures before that request, if there were any.
-        `idle_s` is a part of it in which the session could have been served, but did not ask.
+        If requests have been failing, the wait began with the first of those failures. `idle_s` is
+        time in which the session could have been served, but sent no request; it is subtracted.
         """
         since = sent_at if self.failing_since is None else self.failing_since
         wait_s = now - since - idle_s
@@ -199,7 +218,7 @@ class SessionRecord:
         return since, wait_s
 
     def failed(self, sent_at: float) -> None:
-        """Record a request sent at `sent_at` that has failed, or a WebSocket that was lost then."""
+        """Record the failure of a request sent at `sent_at`, or the loss of a WebSocket then."""
         self.failures += 1
         self.settled = False
         if self.failing_since is None:
@@ -226,55 +245,69 @@ class SessionRecord:
             idle_s: as for `waited`.
             has_new_key: whether the response has replaced the session's key.
         """
-        former = self.pin
-        known = list(pins or ())
-        changes = self.found_at(known, now, has_new_key=has_new_key)
-        if self.pin != former:
-            # The pin may have moved between the request and the query for the pin.
+        previous_pin = self.pin
+        reported_pins = list(pins or ())
+        changes = self.found_at(reported_pins, now, has_new_key=has_new_key)
+        if self.pin != previous_pin:
+            # The pin may have moved between the request and the query for the pin, so it is not
+            # known which pin the backend's name belongs to.
             self._answered_by = ""
         elif answered_by:
-            if former and self._answered_by not in ("", answered_by):
-                what = f"answered by {answered_by}, and before that by {self._answered_by}"
-                left = former.backend  # No node reports the outage of a backend without a name.
-                changes.append(BackendChange(left, self._answered_at, now, what, bool(left)))
+            if previous_pin and self._answered_by not in ("", answered_by):
+                # The pin is unchanged, and yet another backend has responded.
+                description = f"answered by {answered_by}, and before that by {self._answered_by}"
+                old_backend = previous_pin.backend
+                excusable = bool(
+                    old_backend
+                )  # No node reports the outage of a backend without a name.
+                changes.append(
+                    BackendChange(old_backend, self._answered_at, now, description, excusable)
+                )
                 self.changes.append(changes[-1])
             self._answered_by = answered_by
+
         _, wait_s = self.waited(sent_at, now, idle_s=idle_s)
         if self.failing or changes:
             self.interruptions_s.append(wait_s)
         self.failing_since = None
         self._answered_at = now
-        self.settled = bool(known)
+        self.settled = bool(reported_pins)
         self.checked = pins is not None
 
     def found_at(
         self, pins: Iterable[ReportedPin], now: float, *, has_new_key: bool = False
     ) -> list[BackendChange]:
-        """Record the session's pins after any response; return the changes of its backend."""
-        followed = [self._follow(pin, now, has_new_key) for pin in pins if pin.agreed]
-        changes = [change for change in followed if change is not None]
+        """Record the pins that nodes report after a response; return the changes of backend."""
+        change_per_pin = [self._follow(pin, now, has_new_key) for pin in pins if pin.agreed]
+        changes = [change for change in change_per_pin if change is not None]
         self.changes += changes
         if changes:
             self._answered_by = ""
         return changes
 
     def _follow(self, pin: ReportedPin, now: float, has_new_key: bool) -> BackendChange | None:
-        """Adopt `pin`, unless it is older than the known one; return a change of backend."""
-        former = self.pin
-        if former is not None and pin.pool == former.pool and pin.epoch < former.epoch:
+        """Adopt `pin` unless it is older than the known one; return any change of backend."""
+        previous = self.pin
+        if previous is not None and pin.pool == previous.pool and pin.epoch < previous.epoch:
             return None
         self.pin = pin
-        if former is None:
+        if previous is None:
             self.first = pin.backend
-        if former is None or pin.backend == former.backend:
+        if previous is None or pin.backend == previous.backend:
             return None
-        if (pin.pool, pin.epoch) == (former.pool, former.epoch):
-            what = f"pinned to {former.backend} and to {pin.backend} at the same time"
+
+        # A regular move raises the epoch, so no outage excuses two backends in the same epoch.
+        if (pin.pool, pin.epoch) == (previous.pool, previous.epoch):
+            description = f"pinned to {previous.backend} and to {pin.backend} at the same time"
             if has_new_key:
-                what = f"lost its session at {former.backend}, and got a new one from {pin.backend}"
-            return BackendChange(former.backend, self._answered_at, now, what, excusable=False)
-        what = f"moved from {former.backend} to {pin.backend}"
-        return BackendChange(former.backend, self._answered_at, now, what)
+                description = (
+                    f"lost its session at {previous.backend}, and got a new one from {pin.backend}"
+                )
+            return BackendChange(
+                previous.backend, self._answered_at, now, description, excusable=False
+            )
+        description = f"moved from {previous.backend} to {pin.backend}"
+        return BackendChange(previous.backend, self._answered_at, now, description)
 
 
 # The judgement -----------------------------------------------------------------------------
@@ -290,46 +323,53 @@ class Violation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """How much users may notice of a fault."""
+    """The limits on how much users may notice of a failure."""
 
     max_gap_s: float = 10.0
     """The longest wait for a good response. The default covers one attempt that times out at a
     frozen node, and the move of a floating address."""
     max_errors: int = 0
-    """The most responses, of all sessions together, that may be worse than before."""
+    """The number of responses, over all sessions, that may be worse than earlier ones."""
 
 
 class Promise(Enum):
-    """What a session may expect, the most important first."""
+    """The guarantees that a session has, the most important first."""
 
     BACKEND = auto()
+    """The session keeps its data, and keeps its backend unless that has an outage."""
     SERVED = auto()
+    """The session is served again after a failure."""
     RESPONSES = auto()
+    """No response is worse than the earlier ones."""
     WAIT = auto()
+    """No wait for a good response exceeds the limit."""
 
 
 def broken_promises(
     record: SessionRecord, outages: Outages, *, max_gap_s: float, tolerates_errors: bool = False
 ) -> dict[Promise, str]:
     """Return each promise broken for this session, with a description; most important first."""
-    is_forgotten = record.checked and not record.settled and not record.failing
-    found = {
-        Promise.BACKEND: record.loss
-        or next(filter(None, map(outages.fault, record.changes)), "")
-        or ("no node knows its pin any more" if is_forgotten else ""),
+    # The last request succeeded and the nodes could be asked, but none of them had the pin.
+    is_pin_lost = record.checked and not record.settled and not record.failing
+
+    # An empty description means that the promise was kept.
+    descriptions = {
+        Promise.BACKEND: (
+            record.loss
+            or next(filter(None, map(outages.fault, record.changes)), "")
+            or ("no node knows its pin any more" if is_pin_lost else "")
+        ),
         Promise.SERVED: "not served again" if record.failing else "",
-        Promise.RESPONSES: f"got {record.first_worse}"
-        if record.worse and not tolerates_errors
-        else "",
-        Promise.WAIT: f"waited more than {max_gap_s:g} s for a good response"
-        if record.longest_wait_s > max_gap_s
-        else "",
     }
-    return {promise: what for promise, what in found.items() if what}
+    if record.worse and not tolerates_errors:
+        descriptions[Promise.RESPONSES] = f"got {record.first_worse}"
+    if record.longest_wait_s > max_gap_s:
+        descriptions[Promise.WAIT] = f"waited more than {max_gap_s:g} s for a good response"
+    return {promise: description for promise, description in descriptions.items() if description}
 
 
 def may_clear(record: SessionRecord, outages: Outages, now: float) -> bool:
-    """Return whether a violation may yet be cleared, by a response or a report of an outage."""
+    """Return whether a violation may still go away, by a good response or a late outage report."""
     return not record.settled or any(
         change.excusable and now - change.until < NEAR_S and outages.fault(change)
         for change in record.changes

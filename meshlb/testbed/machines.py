@@ -1,9 +1,11 @@
-"""Three nodes with floating addresses, each on a machine of its own, one of which can be lost.
+"""Simulates three machines, each with a node, to test the failover of floating IP addresses.
 
-A machine is a network namespace, connected to a virtual switch. This process must have left the
-network of its own machine before (`meshlb.net.addresses.namespaces.isolate`): so the addresses may
-be those of a cluster in use, and neither its nodes nor any other machine can be reached from here.
-This process is connected to the switch too, where it plays the clients and the backends.
+A machine is a network namespace, connected to a virtual switch (a bridge). This process is
+connected to the switch too, and plays the clients and the backends.
+
+This process must first have left the host's network, with
+`meshlb.net.addresses.namespaces.isolate`. Then the addresses may be those of a cluster in
+production, since neither its nodes nor any other real machine can be reached from here.
 """
 
 import base64
@@ -30,7 +32,7 @@ CLUSTER_PORT: Final = 7946
 START_S: Final = 180.0
 """How long the nodes may take to start on a busy machine."""
 MOVE_S: Final = 60.0
-"""How long an address may be silent until it is considered lost."""
+"""How long an address may fail to respond until it is considered lost."""
 POLL_S: Final = 0.1
 ANSWER_S: Final = 5.0
 """How long a client waits for a response."""
@@ -43,10 +45,10 @@ then unknown here, so this size is assumed.
 """
 
 Network = IPv4Interface | IPv6Interface
-"""An address with its network."""
+"""An IP address with its prefix length, such as 192.0.2.101/24."""
 
 SAMPLE: Final = tuple(ip_interface(f"192.0.2.{number}/24") for number in (101, 102, 103))
-"""Floating addresses for clusters without any, from a network reserved for documentation."""
+"""The floating addresses for a cluster that has none, from a range reserved for documentation."""
 
 CONFIG: Final = """\
 [node]
@@ -85,39 +87,58 @@ class DrillMachine:
     admin: Path
     """The Unix socket of the node's admin API."""
     port: str
-    """The port of the switch that it is connected to."""
+    """The name of the switch's interface to which the machine is connected."""
 
 
 class DrillMachines:
-    """All three machines, and the switch.
+    """The three simulated machines, and the switch that connects them.
 
     Attributes:
-        address: the address of this process at the switch, where nodes find their backends.
+        address: the address of this process on the switch, at which the nodes find their backends.
+        addresses: the floating addresses, without their prefix lengths.
     """
 
     def __init__(self, folder: Path, addresses: Sequence[Network]) -> None:
-        """Connect the machines; `folder` is for their files, `addresses` are the floating ones.
+        """Create and connect the machines, without starting their nodes.
+
+        Args:
+            folder: the folder for the nodes' files.
+            addresses: the floating addresses.
 
         Raises:
-            MachinesError: this is not possible here.
+            MachinesError: the machines cannot be created on this system.
         """
         self.addresses = [str(address.ip) for address in addresses]
         self._floating = addresses
         self._folder = folder
         self._namespaces: list[NetworkNamespace] = []
-        places = [own_addresses(each, addresses) for each in one_of_each_network(addresses)]
-        ours, *theirs = zip(*places, strict=True)
-        self.address = str(ours[0].ip)
-        self._binds = [Address(str(own[0].ip), CLUSTER_PORT) for own in theirs]
+
+        # Each network gives one address to this process, and one to each machine.
+        addresses_by_network = [
+            own_addresses(network, addresses) for network in one_of_each_network(addresses)
+        ]
+        switch_addresses, *addresses_by_machine = zip(*addresses_by_network, strict=True)
+        self.address = str(switch_addresses[0].ip)
+        self._binds = [
+            Address(str(machine_addresses[0].ip), CLUSTER_PORT)
+            for machine_addresses in addresses_by_machine
+        ]
+        """The address at which each node listens for the other members of the cluster."""
         try:
-            ip("link add switch type bridge", "link set lo up", *_address_commands("switch", ours))
+            ip(
+                "link add switch type bridge",
+                "link set lo up",
+                *_address_commands("switch", switch_addresses),
+            )
             self.machines = [
-                self._plug_in(f"lb-{number}", own) for number, own in enumerate(theirs, start=1)
+                self._plug_in(f"lb-{number}", machine_addresses)
+                for number, machine_addresses in enumerate(addresses_by_machine, start=1)
             ]
         except OSError as error:
             raise MachinesError(f"cannot set up the simulated machines: {error}") from error
 
-    def _plug_in(self, name: str, own: Sequence[Network]) -> DrillMachine:
+    def _plug_in(self, name: str, addresses: Sequence[Network]) -> DrillMachine:
+        """Create a machine with these addresses, and connect it to the switch by a veth pair."""
         folder = self._folder
         namespace = NetworkNamespace()
         self._namespaces.append(namespace)
@@ -126,7 +147,7 @@ class DrillMachines:
             f"link set {name} master switch up",
         )
         with namespace.entered():
-            ip("link set lo up", *_address_commands("eth0", own))
+            ip("link set lo up", *_address_commands("eth0", addresses))
         node = Child(
             name,
             ["meshlb", "run", str(folder / f"{name}.toml")],
@@ -135,13 +156,14 @@ class DrillMachines:
         )
         return DrillMachine(node, folder / f"{name}.admin", name)
 
-    def _configure(self, serves: str, tables: str) -> None:
+    def _configure(self, serves: str, extra_toml: str) -> None:
+        """Write the configuration file of each node; the arguments are those of `start`."""
         listeners = "".join(
             LISTENER.format(name=f"web-{version}", bind=bind, serves=serves)
             for version, bind in ((4, "0.0.0.0:80"), (6, "[::]:80"))
             if any(address.version == version for address in self._floating)
         )
-        facts = {
+        shared_settings = {
             "folder": self._folder,
             "join": ", ".join(f'"{bind}"' for bind in self._binds),
             "secret": base64.b64encode(os.urandom(32)).decode(),
@@ -150,15 +172,16 @@ class DrillMachines:
         for machine, bind in zip(self.machines, self._binds, strict=True):
             config = self._folder / f"{machine.node.name}.toml"
             config.touch(mode=0o600)
-            text = CONFIG.format(name=machine.node.name, bind=bind, **facts)
-            config.write_text(text + listeners + tables, encoding="utf-8")
+            text = CONFIG.format(name=machine.node.name, bind=bind, **shared_settings)
+            config.write_text(text + listeners + extra_toml, encoding="utf-8")
 
     async def start(self, serves: str, tables: str = "") -> None:
-        """Start the nodes, and wait until each address answers.
+        """Start the nodes, and wait until each floating address responds.
 
         Args:
-            serves: the line of the listeners that says where requests go, such as `pool = "app"`.
-            tables: further tables of the nodes' configuration.
+            serves: the line of TOML that tells the listeners where requests go, such as
+                `pool = "app"`.
+            tables: further TOML tables for the nodes' configuration.
 
         Raises:
             MachinesError: the nodes do not start.
@@ -183,17 +206,21 @@ class DrillMachines:
             status = await self._status(machine)
             if not status.get("ready") or status["members"]["alive"] < MACHINES:
                 return False
-        has_all = None not in (await self.holders(self.machines)).values()
-        return has_all and all([await self.answers(address) for address in self.addresses])
+        all_have_holders = None not in (await self.holders(self.machines)).values()
+        return all_have_holders and all([await self.answers(address) for address in self.addresses])
 
     async def holders(self, asked: Sequence[DrillMachine]) -> dict[str, str | None]:
-        """Return the holder of each address, as the first of these machines to respond reports."""
+        """Return the name of the node that holds each floating address, or None if unknown.
+
+        The answer comes from the first of the given machines whose node reports its addresses.
+        """
         for machine in asked:
-            if known := (await self._status(machine)).get("addresses"):
-                return {address: known[address]["holder"] for address in self.addresses}
+            if address_states := (await self._status(machine)).get("addresses"):
+                return {address: address_states[address]["holder"] for address in self.addresses}
         return dict.fromkeys(self.addresses)
 
     async def _status(self, machine: DrillMachine) -> dict[str, Any]:
+        """Return the node's `/v1/status`, or an empty dict if it does not respond."""
         transport = httpx.AsyncHTTPTransport(uds=str(machine.admin), verify=False)
         async with httpx.AsyncClient(transport=transport, trust_env=False) as http:
             try:
@@ -215,30 +242,33 @@ class DrillMachines:
         return False
 
     async def silent_s(self, addresses: Collection[str]) -> dict[str, float | None]:
-        """Return for how long each address is silent from now on; None: longer than `MOVE_S`."""
-        began_at = trio.current_time()
-        silent: dict[str, float | None] = dict.fromkeys(addresses)
+        """Measure how long it takes from now until each address responds.
 
-        async def ask(address: str, asking: trio.CancelScope) -> None:
+        The result is None for an address that has not responded within `MOVE_S`.
+        """
+        started_at = trio.current_time()
+        downtime_s: dict[str, float | None] = dict.fromkeys(addresses)
+
+        async def ask(address: str, attempts_scope: trio.CancelScope) -> None:
             if await self.answers(address):
-                silent[address] = trio.current_time() - began_at
-                asking.cancel()
+                downtime_s[address] = trio.current_time() - started_at
+                attempts_scope.cancel()
 
         async def keep_asking(address: str) -> None:
-            # Use a new connection for each attempt, as one to the lost machine hangs for long.
-            async with trio.open_nursery() as clients:
+            # Attempts overlap, each on a new connection: one to the lost machine hangs for long.
+            async with trio.open_nursery() as attempts:
                 while True:
-                    clients.start_soon(ask, address, clients.cancel_scope)
+                    attempts.start_soon(ask, address, attempts.cancel_scope)
                     await trio.sleep(POLL_S)
 
         with trio.move_on_after(MOVE_S):
             async with trio.open_nursery() as nursery:
                 for address in addresses:
                     nursery.start_soon(keep_asking, address)
-        return silent
+        return downtime_s
 
     def lose(self, machine: DrillMachine) -> None:
-        """Take the machine's link down, and lose all packets in transit; its node is not told."""
+        """Take the machine's link down, so that its packets are lost; its node is not told."""
         ip(f"link set {machine.port} down")
 
     def bring_back(self, machine: DrillMachine) -> None:
@@ -254,29 +284,35 @@ class DrillMachines:
 
 
 def one_of_each_network(floating: Collection[Network]) -> list[Network]:
-    """Return the networks to put the machines into, each with one of the `floating` addresses."""
-    wide = [
-        ip_interface(f"{each.ip}/{min(each.network.prefixlen, NARROWEST[each.version])}")
-        for each in floating
+    """Return one floating address per distinct network, with the prefix length to simulate."""
+    widened = [
+        ip_interface(
+            f"{configured.ip}/{min(configured.network.prefixlen, NARROWEST[configured.version])}"
+        )
+        for configured in floating
     ]
-    return [*{address.network: address for address in wide}.values()]
+    return [*{address.network: address for address in widened}.values()]
 
 
 def own_addresses(floating: Network, taken: Collection[Network]) -> list[Network]:
-    """Return an address for each machine and one for the clients, from the end of a network.
+    """Return unused addresses from the top of a network: one for this process, one per machine.
+
+    Args:
+        floating: any address in the network.
+        taken: the addresses that must not be chosen.
 
     Raises:
         MachinesError: the network is too small.
     """
     network = floating.network
-    others = {address.ip for address in taken}
+    taken_ips = {address.ip for address in taken}
     found: list[Network] = []
-    number = int(network[-1]) - 1
+    number = int(network[-1]) - 1  # In IPv4, the last address is the broadcast address.
     while len(found) <= MACHINES:
         if number <= int(network[0]):
             raise MachinesError(f"{network} has no room for {MACHINES + 1} more addresses")
         candidate = type(floating.ip)(number)
-        if candidate not in others:
+        if candidate not in taken_ips:
             found.append(ip_interface(f"{candidate}/{network.prefixlen}"))
         number -= 1
     return found
@@ -284,6 +320,7 @@ def own_addresses(floating: Network, taken: Collection[Network]) -> list[Network
 
 def _address_commands(interface: str, addresses: Sequence[Network]) -> list[str]:
     """Return the commands that give an interface its addresses, and bring it up."""
+    # `nodad` skips IPv6 duplicate address detection, so that the address is usable at once.
     return [
         *(
             f"address add {address} dev {interface}" + (" nodad" if address.version == 6 else "")

@@ -1,1 +1,1 @@
-"""What members send each other, as bytes: messages, the handshake, sealing and limits."""
+"""The protocol between cluster members, as bytes: messages, handshake, encryption, limits."""

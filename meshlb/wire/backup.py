@@ -1,7 +1,11 @@
-"""The records of backups, in files and between the commands and the admin API.
+"""Defines the records of a backup, as stored in files and sent to and from the admin API.
 
-They depend neither on how a node stores values and pins, nor on Redis. Files outlive releases, so a
-record may only gain fields with a default. Times are milliseconds since 1970, and 0 means never.
+A backup holds pins (the entries of the stick table), values (the keys of Redis clients) and the
+overrides that operators have set. Its records depend neither on how a node stores these, nor on
+Redis.
+
+Backup files outlive releases, so a record may only gain fields, and these need a default. Times are
+milliseconds since 1970, and 0 means never.
 """
 
 import enum
@@ -17,28 +21,37 @@ from meshlb.wire.messages import CookieKey
 from meshlb.wire.topics import PayloadCodec
 
 DATABASES: Final = 16
+"""The number of Redis databases, as in the default configuration of Redis."""
 
 PAGE_KEYS: Final = 1_000
+"""The number of keys at which a page is full. Records are transferred one page at a time."""
+
 PAGE_BYTES: Final = 4 << 20
-"""A page ends once it has so many keys or bytes."""
+"""The size at which a page is full, even if it has fewer than `PAGE_KEYS` keys."""
 
 CONTENT_BYTES_MAX: Final = 160 << 20
-"""The most content of one key, above the largest stream. A larger key is reported and left out."""
+"""The size limit for the content of one key, which is above that of the largest Redis stream.
+
+A larger key is reported and left out.
+"""
 
 PAGE_BYTES_MAX: Final = CONTENT_BYTES_MAX + 2 * PAGE_BYTES
-"""A full page that ends with the largest key. Anything longer is refused unread."""
+"""The size limit of a page, which allows for a full page that ends with the largest key.
+
+A longer page is refused without being read.
+"""
 
 
 class SavedValue(NamedTuple):
-    """A key of Redis clients, with all that it holds."""
+    """A Redis key with its content and its expiry time."""
 
     key: bytes
-    """A byte with the number of the database, and the name."""
+    """One byte with the number of the Redis database, followed by the name of the key."""
     content: bytes = b""
     """The result of `pack_content`; empty if the key does not exist."""
     expires_at_ms: int = 0
     fault: str = ""
-    """Why the key cannot be read. It must not be taken for deleted."""
+    """The reason why the key cannot be read, if any. Such a key must not be treated as deleted."""
 
     @property
     def digest(self) -> bytes:
@@ -47,52 +60,66 @@ class SavedValue(NamedTuple):
 
 
 class ValuePage(NamedTuple):
-    """Values that a node has read, and the time on the cluster's clock."""
+    """A page of values that a node has read, with the current time on the cluster's clock."""
 
     values: tuple[SavedValue, ...]
     now_ms: int
 
 
 class ValueWrite(NamedTuple):
-    """A request to store or delete a key, if it still has the digest `expected`."""
+    """A compare-and-swap request, which stores or deletes a key unless it has been changed."""
 
     value: SavedValue
+    """The value to store. If its content is empty, the key is deleted."""
     expected: bytes = b""
+    """The digest that the key must still have; empty if the key must not exist."""
 
 
 class CopyOutcome(enum.StrEnum):
-    """What a copy has done with a key. Any other text in its place says why it has failed."""
+    """The result of copying one key to a target, which is a cluster or a Redis server.
+
+    Wherever an outcome is expected, any other string is an error message.
+    """
 
     COPIED = "copied"
     DELETED = "deleted"
     UNCHANGED = "unchanged"
     KEPT = "kept"
-    """The target has changed or deleted the key itself."""
+    """The key was left alone, because it has been changed or deleted at the target."""
     EXPIRED = "expired"
 
 
-def outcome_of(write: ValueWrite, present: SavedValue) -> str:
-    """Return what has to happen if `write` finds the value `present`."""
-    if present.fault:
-        return present.fault
-    if present.digest == write.expected:
+def outcome_of(write: ValueWrite, current: SavedValue) -> str:
+    """Decide what `write` does to a key whose value is `current`; nothing is changed here.
+
+    Return a `CopyOutcome`, or an error message if the key could not be read.
+    """
+    if current.fault:
+        return current.fault
+    if current.digest == write.expected:
         return CopyOutcome.COPIED if write.value.content else CopyOutcome.DELETED
-    return CopyOutcome.UNCHANGED if present.content == write.value.content else CopyOutcome.KEPT
+    # The key is not as the writer expected. That is no conflict if it already has the new content.
+    return CopyOutcome.UNCHANGED if current.content == write.value.content else CopyOutcome.KEPT
 
 
 WRITTEN: Final = (CopyOutcome.COPIED, CopyOutcome.DELETED)
+"""The outcomes for which the target has to be written."""
 
 
 class SavedPin(NamedTuple):
-    """A pin, or without a backend the tombstone of one."""
+    """A pin from the stick table. If `backend` is empty, it is the tombstone of a removed pin."""
 
     key: SessionKey
     pool: PoolName
     backend: BackendName
     by: KeySource
+    """The part of the request that the session key came from, such as a cookie."""
     epoch: int
+    """The number of times that the key has been pinned again."""
     expires_at_ms: int
+    """The time at which the pin expires unless it is used."""
     ends_at_ms: int
+    """The time at which the pin expires even if it is used (`max_age`)."""
 
 
 class ForeignPin(NamedTuple):
@@ -111,15 +138,17 @@ class ForeignPins(NamedTuple):
 
 
 class SavedCluster(NamedTuple):
-    """What a backup holds in addition to pins and values."""
+    """The cluster-wide state that a backup holds in addition to pins and values."""
 
     hash_key: HashKey | None
+    """The key under which the cluster hashes session keys."""
     orders: bytes
-    """A batch of override messages."""
+    """The overrides that operators have set, as an encoded batch of override messages."""
     cookie_keys: tuple[CookieKey, ...] = ()
-    """The keys with which a cluster that has other secrets can decrypt this one's cookies."""
+    """The keys with which a cluster that has other secrets can decrypt this cluster's cookies."""
 
 
+# The codecs for the records in a backup file, and for the bodies of the admin API's backup routes.
 CLUSTER: Final = PayloadCodec(SavedCluster)
 PINS: Final = PayloadCodec(tuple[SavedPin, ...])
 FOREIGN_PINS: Final = PayloadCodec(ForeignPins)
@@ -130,21 +159,24 @@ WRITES: Final = PayloadCodec(tuple[ValueWrite, ...])
 
 
 def pack_content(kind: str, body: Any) -> bytes:
-    """Return the content of a key in a form that is equal for equal contents.
+    """Pack the content of a Redis key canonically, so that equal contents give equal bytes.
 
     Args:
         kind: Redis' name of the type.
-        body: bytes, the items of a list or set, or the pairs of a hash or sorted set. A stream is
-            its last id, and pairs of an id and fields; an id is two numbers.
+        body: the bytes of a string, the items of a list or set, or the pairs of a hash or sorted
+            set. For a stream it is `(last_id, entries)`, where an entry is `(id, fields)` and an
+            id is a pair of numbers.
     """
     if kind == "zset":
-        body = ((member, score + 0.0) for member, score in body)  # Redis may turn -0 into 0.
-    packed: bytes = msgpack.packb((kind, sorted(body) if kind in ("hash", "set", "zset") else body))
+        # Adding 0.0 turns a score of -0 into 0, as Redis may do too.
+        body = ((member, score + 0.0) for member, score in body)
+    is_unordered = kind in ("hash", "set", "zset")
+    packed: bytes = msgpack.packb((kind, sorted(body) if is_unordered else body))
     return packed
 
 
 def unpack_content(content: bytes) -> tuple[str, Any]:
-    """Return the arguments of `pack_content`; raise `ValueError` if it has not made `content`."""
+    """Reverse `pack_content`: return the type and the body, or raise `ValueError` if malformed."""
     try:
         kind, body = msgpack.unpackb(content, use_list=False)
         if _is_valid(kind, body):
@@ -155,6 +187,8 @@ def unpack_content(content: bytes) -> tuple[str, Any]:
 
 
 def _is_valid(kind: object, body: Any) -> bool:
+    """Return whether `body` has the shape that `pack_content` describes for the type `kind`."""
+    # The pattern `(_, *_)` matches a sequence that is not empty.
     match kind, body:
         case "string", bytes():
             return True
@@ -163,21 +197,31 @@ def _is_valid(kind: object, body: Any) -> bool:
         case "hash", (_, *_):
             return all(_are(bytes, pair) and len(pair) == 2 for pair in body)
         case "zset", (_, *_):
-            return all((type(m), type(s)) == (bytes, float) and not math.isnan(s) for m, s in body)
-        case "stream", (last, tuple(entries)):
-            ids = [each for each, _ in entries]
+            return all(
+                (type(member), type(score)) == (bytes, float) and not math.isnan(score)
+                for member, score in body
+            )
+        case "stream", (last_id, tuple(entries)):
+            ids = [entry_id for entry_id, _ in entries]
             return (
-                all(_are(int, each) and len(each) == 2 and min(each) >= 0 for each in (*ids, last))
-                and ids == sorted({each for each in ids if (0, 0) < each <= last})
-                and all(_are(bytes, it) and it and len(it) % 2 == 0 for _, it in entries)
+                all(
+                    _are(int, entry_id) and len(entry_id) == 2 and min(entry_id) >= 0
+                    for entry_id in (*ids, last_id)
+                )
+                # The ids are unique and ascending, above 0-0 and not above the last id.
+                and ids == sorted({entry_id for entry_id in ids if (0, 0) < entry_id <= last_id})
+                # The fields of an entry are names and values in turn.
+                and all(
+                    _are(bytes, fields) and fields and len(fields) % 2 == 0 for _, fields in entries
+                )
             )
     return False
 
 
-def _are(kind: type, items: Iterable[object]) -> bool:
-    return type(items) is tuple and set(map(type, items)) <= {kind}
+def _are(item_type: type, items: Iterable[object]) -> bool:
+    return type(items) is tuple and set(map(type, items)) <= {item_type}
 
 
 def fingerprint_of(hash_key: bytes) -> str:
-    """Return a text that tells clusters apart, outlasts changes of secrets, and reveals none."""
+    """Return an id for a cluster, which survives the rotation of secrets and reveals no secret."""
     return blake2b(hash_key, digest_size=16, person=b"meshlb cluster").hexdigest()

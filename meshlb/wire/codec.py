@@ -1,12 +1,15 @@
-"""Converts messages to bytes and back: MessagePack, strict in what it accepts.
+"""Converts the messages between members to MessagePack and back, and is strict in what it accepts.
 
-Owns batches, and the limits on what MessagePack may contain. The form of each message follows from
-the annotations in `messages`, through `schema`; the code has no second description of it.
+This module defines batches, and limits what the MessagePack may contain. `schema` derives the
+layout of each message from the annotations in `messages`, so the code has no second description of
+it.
 
-A batch is an array of messages. A message is an array `[type id, field, ...]` in the order of the
-dataclass. A nested value is an array of its fields without an id. Enums are sent by value. `decode`
-ignores additional fields and messages with an unknown number, so that a later version can add some.
-For any other deviation it raises `WireError`, and it never raises anything else.
+A batch is an array of messages. A message is an array `[type id, field, ...]`, in the order of the
+fields of its dataclass. A nested record is an array of its fields without an id. Enums are sent by
+value.
+
+`decode` ignores additional fields and messages with an unknown type id, so that a later version can
+add some. For any other deviation it raises `WireError`, and it never raises anything else.
 
 Spec: protocol/spec/messages.md.
 """
@@ -28,16 +31,17 @@ from meshlb.wire.messages import TYPE_IDS, Message
 from meshlb.wire.schema import CodecGenerator, ValueReader, ValueWriter
 
 _forms: Final = CodecGenerator()
-_numbers: Final = {cls: number for number, cls in TYPE_IDS.items()}
+_numbers: Final = {cls: type_id for type_id, cls in TYPE_IDS.items()}
 
 
-# Each function is generated when the first message of its kind is sent or received. A node without
-# a cluster needs none of them, and generating all takes longer than an event loop may block.
+# A reader or writer is None until the first message of its type is received or sent. A node without
+# a cluster needs none of them, and generating all would block the event loop for too long.
 _readers: Final[dict[int, ValueReader | None]] = dict.fromkeys(TYPE_IDS)
 _writers: Final[dict[type, ValueWriter | None]] = dict.fromkeys(_numbers)
 
 
 def _reader(cls: type[Any]) -> ValueReader:
+    # The first item of the array is the type id, which is not a field.
     read: ValueReader = _forms.function(_forms.reader(cls, skipped=1))
     _readers[_numbers[cls]] = read
     return read
@@ -50,10 +54,10 @@ def _writer(cls: type[Any]) -> ValueWriter:
 
 
 def encode_message(message: Message) -> bytes:
-    """Encode one message; `join` makes a batch of several. Encode once, and send to many.
+    """Encode one message, so that `join` can put it into the batches for any number of peers.
 
     Raises:
-        WireError: the message is larger than a frame, which is a fault of the caller.
+        WireError: the message is larger than a frame, which is a bug in the caller.
     """
     write = _writers[type(message)] or _writer(type(message))
     packed = _pack(write(message))
@@ -65,22 +69,22 @@ def encode_message(message: Message) -> bytes:
 
 
 def join(encoded: Sequence[bytes]) -> bytes:
-    """Return a batch of encoded messages, at most `MESSAGES_PER_FRAME_MAX`."""
+    """Join at most `MESSAGES_PER_FRAME_MAX` encoded messages into a batch."""
     assert len(encoded) <= MESSAGES_PER_FRAME_MAX
     return _array_header(len(encoded)) + b"".join(encoded)
 
 
 def encode(messages: Iterable[Message]) -> bytes:
-    """Return a batch of messages."""
+    """Encode `messages` as one batch."""
     return join([encode_message(message) for message in messages])
 
 
 def decode(
     encoded: bytes, on_unknown: Callable[[int], None] = lambda type_id: None
 ) -> tuple[Message, ...]:
-    """Return the messages of a batch that this version knows.
+    """Decode a batch, and return those of its messages that this version knows.
 
-    `on_unknown` is called with the numbers of the others.
+    `on_unknown` is called with the type id of each other message.
 
     Raises:
         WireError: the batch violates the specification; no part of it is used.
@@ -103,16 +107,19 @@ def decode(
 
 
 def encode_alone(message: Message) -> bytes:
-    """Encode one message of any size, to be sent in parts; see `parts`."""
-    kind: Any = type(message)
-    return _pack(_writer(kind)(message))
+    """Encode one message of any size, outside a batch, for `parts` to split it up."""
+    message_class: Any = type(message)
+    return _pack(_writer(message_class)(message))
 
 
 def decode_alone(encoded: bytes, *, bin_bytes_max: int) -> Message:
-    """Return the message that `encode_alone` has encoded.
+    """Decode a message that `encode_alone` has encoded.
+
+    Args:
+        bin_bytes_max: the size limit for a byte string in the message.
 
     Raises:
-        WireError: it is not a message, or one of a later version.
+        WireError: the bytes are not a message, or are a message of a later version.
     """
     item = _unpack(encoded, bin_bytes_max=bin_bytes_max)
     if type(item) is not tuple or not item or type(item[0]) is not int or item[0] not in TYPE_IDS:
@@ -131,6 +138,7 @@ def record_codec(cls: type[Any]) -> tuple[Callable[[Any], bytes], Callable[[byte
 
 
 def _unpack(encoded: bytes, bin_bytes_max: int = BIN_BYTES_MAX) -> Any:
+    """Parse MessagePack within the protocol's limits. Arrays become tuples."""
     try:
         return msgpack.unpackb(
             encoded,
@@ -138,6 +146,7 @@ def _unpack(encoded: bytes, bin_bytes_max: int = BIN_BYTES_MAX) -> Any:
             max_array_len=ARRAY_ITEMS_MAX,
             max_str_len=NAME_BYTES_MAX,
             max_bin_len=bin_bytes_max,
+            # Messages contain neither maps nor extension types.
             max_map_len=0,
             max_ext_len=0,
         )

@@ -1,19 +1,22 @@
-"""The handshake that opens a stream: each side says who it is, and proves that it holds a secret.
+"""The handshake that opens a stream between two members, and authenticates both of them.
 
-Both sides are pure state machines. The node decides whether to let a proven peer in. The fresh
-X25519 key of each side is passed in as bytes.
+Each side says who it is, and proves that it holds one of the cluster's secrets. Both sides are
+state machines without I/O: they receive bytes, and return steps for the caller to carry out. The
+caller passes in a fresh X25519 key, and decides whether to admit a peer that has proven itself.
 
     initiator                                responder
-        HELLO  ────────────────────────────▶            versions, key ids, label, who, public key
-               ◀──────────────────────────── WELCOME    the same, the chosen version and key id,
-                                                        proof over both
-        PROVE  ────────────────────────────▶            proof over both
+        HELLO  ────────────────────────────▶            versions, key ids, cluster label,
+                                                        identity, public key
+               ◀──────────────────────────── WELCOME    chosen version and key id, cluster label,
+                                                        identity, public key, proof
+        PROVE  ────────────────────────────▶            proof
                ◀──────────────────────────── ACCEPT     or, at any point, REFUSE with a reason
         sealed frames ◀────────────────────▶ sealed frames
 
-Keys and proofs come from HKDF over (X25519 result, chosen secret, transcript). So a stolen secret
-does not open recorded streams, and a stranger cannot pass for a member. A REFUSE is not encrypted
-and proves nothing: its receiver logs the reason and keeps trying.
+Keys and proofs come from HKDF over the X25519 result, the chosen secret and the transcript, which
+is a hash of HELLO and WELCOME. So a stolen secret does not decrypt recorded streams, and an
+attacker without a secret cannot pose as a member. A REFUSE is not encrypted and proves nothing: its
+receiver logs the reason and keeps trying.
 
 Spec: protocol/spec/handshake.md.
 """
@@ -49,6 +52,7 @@ Reason = NewType("Reason", str)
 EPHEMERAL_BYTES = 32
 PROOF_BYTES = 32
 TLS_RECORD = b"\x16"
+"""The first byte that a TLS client sends: the content type of a handshake record."""
 
 byte_string(ClusterLabel, CLUSTER_LABEL_BYTES)
 byte_string(PublicKey, EPHEMERAL_BYTES)
@@ -72,11 +76,15 @@ class Identity:
 
     name: NodeName
     boot_id: BootId
+    """A random number that the node draws each time it starts."""
     address: Address
     """The address at which the other members reach the node."""
     clusters: tuple[int, ...] = ()
-    """The cluster to which the node belongs, by the origin of its voters, and those from which this
-    one descends. Empty if the node would join any cluster."""
+    """The id of the node's cluster, followed by the ids of the clusters from which that descends.
+
+    A cluster's id is the `origin` of its list of voters. The tuple is empty if the node would join
+    any cluster.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +94,7 @@ class Hello:
     version_min: int
     version_max: int
     key_ids: tuple[KeyId, ...]
+    """The ids of the secrets that the initiator holds."""
     label: ClusterLabel
     identity: Identity
     public_key: PublicKey
@@ -98,6 +107,7 @@ class Welcome:
 
     version: int
     key_id: KeyId
+    """The id of the secret that the responder has chosen for this stream."""
     label: ClusterLabel
     identity: Identity
     public_key: PublicKey
@@ -107,22 +117,26 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Why the sender refuses the peer, as text: a later version may know more reasons."""
+    """The reason for a refusal. It is sent as text, because a later version may add reasons."""
 
     reason: Reason
     is_synced: bool = True
-    """Whether the sender is in sync: there is a cluster already, which does not let the peer in."""
+    """Whether the sender is in sync, that is, has finished joining its cluster.
+
+    If so, the refused peer learns that a cluster exists already, and does not admit it.
+    """
 
 
 _pack_hello, _unpack_hello = record_codec(Hello)
 _pack_welcome, _unpack_welcome = record_codec(Welcome)
 _pack_refuse, _unpack_refuse = record_codec(Refuse)
 _FRAME = struct.Struct("!BH")
+"""The header of a handshake message: its kind, and the length of its body."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamKeys:
-    """The keys that are derived from the secret of `key_id`, 32 bytes each."""
+    """The four keys of a stream, 32 bytes each, derived from the secret with the id `key_id`."""
 
     key_id: KeyId
     initiator_proof: bytes
@@ -134,18 +148,21 @@ class StreamKeys:
 def derive_keys(
     key_id: KeyId, secret: bytes, private: X25519PrivateKey, public: bytes, transcript: bytes
 ) -> StreamKeys:
-    """Return the keys of a stream.
+    """Derive a stream's keys from the X25519 exchange, the cluster's secret and the transcript.
 
     Raises:
-        WireError: the other side's public key would give the same keys to everybody.
+        WireError: the peer's public key is a low-order point, so that the result of the exchange
+            would not depend on our private key.
     """
     try:
-        shared = private.exchange(X25519PublicKey.from_public_bytes(public))
+        shared_secret = private.exchange(X25519PublicKey.from_public_bytes(public))
     except ValueError as error:
         raise WireError("the public key is a low-order point") from error
     purpose = b"meshlb stream" + transcript
-    okm = derive(shared, salt=secret, purpose=purpose, size_bytes=4 * 32)
-    return StreamKeys(key_id, okm[:32], okm[32:64], okm[64:96], okm[96:])
+    key_material = derive(shared_secret, salt=secret, purpose=purpose, size_bytes=4 * 32)
+    return StreamKeys(
+        key_id, key_material[:32], key_material[32:64], key_material[64:96], key_material[96:]
+    )
 
 
 def proof_of(key: bytes) -> bytes:
@@ -155,37 +172,46 @@ def proof_of(key: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Write these bytes to the peer."""
+    """The step that tells the caller to write `payload` to the peer."""
 
     payload: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProof:
-    """The peer has proven its identity: continue with `confirm` or `accept`, or with `refuse`."""
+    """The step that reports that the peer has proven its identity.
+
+    To admit the peer, call `Initiator.confirm` or `Responder.accept`. Otherwise call `refuse`.
+    """
 
     peer: Identity
 
 
 @dataclass(frozen=True, slots=True)
 class SecureStream:
-    """The handshake is done; `rest` has the bytes that followed it, for `opener`."""
+    """The last step of a successful handshake, with all that is needed to use the stream."""
 
     peer: Identity
     dialect: Dialect
-    """The messages that the two nodes may exchange."""
+    """The protocol version and the features that both nodes have."""
     key_id: KeyId
     """The id of the secret that authenticated the handshake."""
     sealer: FrameSealer
+    """The encryptor for outgoing frames."""
     opener: FrameOpener
+    """The decryptor for incoming frames."""
     rest: bytes
+    """The bytes that were received after the handshake; pass them to `opener`."""
 
 
 @dataclass(frozen=True, slots=True)
 class RefusePeer:
-    """This node refuses the peer, which calls itself `claimed_name`: write `payload`, then close.
+    """The step in which this node refuses the peer: the caller writes `payload`, then closes.
 
-    `detail` explains the reason, if more is known about it.
+    Attributes:
+        claimed_name: the name that the peer has given, possibly without proof; None if it has not
+            given one yet.
+        detail: an explanation of the reason, if more is known about it.
     """
 
     reason: Refusal
@@ -196,9 +222,10 @@ class RefusePeer:
 
 @dataclass(frozen=True, slots=True)
 class PeerRefusal:
-    """The peer, or somebody in between, says that it refuses this node: close.
+    """The step that reports that the peer refuses this node: the caller closes the connection.
 
-    `is_synced` is whether the peer says that it is in sync.
+    A refusal is not authenticated, so it may also come from somebody between the two nodes.
+    `is_synced` is whether the peer says that it has finished joining its cluster.
     """
 
     reason: Refusal
@@ -209,18 +236,18 @@ HandshakeStep = Send | PeerProof | SecureStream | RefusePeer | PeerRefusal
 
 
 def frame(kind: FrameKind, body: bytes = b"") -> bytes:
-    """Return a message of the handshake, ready to be written."""
+    """Put the header in front of `body`, and return a handshake message that is ready to send."""
     assert len(body) <= HANDSHAKE_FRAME_BYTES_MAX
     return _FRAME.pack(kind, len(body)) + body
 
 
 def refuse_frame(reason: Refusal, *, is_synced: bool = True) -> bytes:
-    """Return the message that tells a peer why it is refused, which is not encrypted."""
+    """Return the unencrypted message that tells a peer why it is refused."""
     return frame(FrameKind.REFUSE, _pack_refuse(Refuse(Reason(reason.value), is_synced)))
 
 
 class _Side:
-    """What both sides have in common: they split bytes into frames, and take one step per frame."""
+    """The base of both sides, which splits the input into messages and takes a step for each."""
 
     _dialect: Dialect
 
@@ -234,6 +261,12 @@ class _Side:
         versions: Versions = OURS,
         is_synced: bool = True,
     ) -> None:
+        """Prepare one handshake.
+
+        Args:
+            ephemeral: fresh random bytes, which become this side's X25519 private key.
+            is_synced: whether this node has finished joining its cluster; sent in a REFUSE.
+        """
         assert len(ephemeral) == EPHEMERAL_BYTES
         self.me = me
         self._versions = versions
@@ -244,12 +277,13 @@ class _Side:
         self._public = PublicKey(self._private.public_key().public_bytes_raw())
         self._buffer = bytearray()
         self._peer: Identity | None = None
+        """The identity that the peer has claimed, which may not be proven yet."""
         self._done = False
 
     def receive(self, chunk: bytes) -> list[HandshakeStep]:
-        """Return the steps that follow from `chunk`.
+        """Process bytes from the peer, and return the steps that the caller has to carry out.
 
-        Must not be called after the handshake has ended.
+        This must not be called after the handshake has ended.
 
         Raises:
             WireError: the peer does not speak this protocol; close without an answer.
@@ -267,7 +301,7 @@ class _Side:
                 step = self._step(kind, body)
             steps.append(step)
             if not isinstance(step, Send):
-                break
+                break  # The handshake has ended, or the caller has to decide whether to go on.
         return steps
 
     def refuse(self, reason: Refusal, detail: str = "") -> RefusePeer:
@@ -278,17 +312,21 @@ class _Side:
         return RefusePeer(reason, claimed_name, payload, detail)
 
     def _next_frame(self) -> tuple[FrameKind, bytes] | None:
+        """Take the next message from the buffer: its kind and body, or None if incomplete."""
         if not self._buffer:
             return None
+        # The first byte is checked at once, even if the rest of the header is still missing.
         try:
             kind = FrameKind(self._buffer[0])
         except ValueError as error:
             raise WireError("expected a handshake message") from error
+
         if len(self._buffer) < _FRAME.size:
             return None
         _, length = _FRAME.unpack_from(self._buffer)
         if length > HANDSHAKE_FRAME_BYTES_MAX:
             raise WireError("a handshake message is too long")
+
         end = _FRAME.size + length
         if len(self._buffer) < end:
             return None
@@ -301,7 +339,10 @@ class _Side:
         return step
 
     def _refusal_of(self, peer: Identity, label: ClusterLabel) -> Refusal | None:
-        """Return why the peer is refused before its proof is checked; None if it is not."""
+        """Record the identity that the peer claims, and check what needs no proof.
+
+        Return the reason to refuse the peer, or None if there is none so far.
+        """
         self._peer = peer
         if label != self._label:
             return Refusal.OTHER_CLUSTER
@@ -309,14 +350,18 @@ class _Side:
             return Refusal.SELF if peer.boot_id == self.me.boot_id else Refusal.NAME_TAKEN
         return None
 
-    def _established(self, keys: StreamKeys, outward: bytes, inward: bytes) -> SecureStream:
+    def _established(self, keys: StreamKeys, send_key: bytes, receive_key: bytes) -> SecureStream:
         assert self._peer is not None
-        sealer = FrameSealer(outward)
-        opener = FrameOpener(inward)
-        rest = bytes(self._buffer)
-        return SecureStream(self._peer, self._dialect, keys.key_id, sealer, opener, rest)
+        sealer = FrameSealer(send_key)
+        opener = FrameOpener(receive_key)
+        trailing_data = bytes(self._buffer)
+        return SecureStream(self._peer, self._dialect, keys.key_id, sealer, opener, trailing_data)
 
     def _step(self, kind: FrameKind, body: bytes) -> HandshakeStep:
+        """Handle one message.
+
+        Subclasses handle those that they expect, and leave the others to this.
+        """
         raise WireError(f"{kind.name} was not expected at this point")
 
 
@@ -324,7 +369,9 @@ class Initiator(_Side):
     """The side that opened the connection."""
 
     _keys: StreamKeys | None = None
+    """The keys of the stream; None until a WELCOME with a valid proof has arrived."""
     _has_confirmed = False
+    """Whether `confirm` has produced the PROVE message."""
 
     def start(self) -> Send:
         """Return the first message; call it once, before `receive`."""
@@ -350,24 +397,26 @@ class Initiator(_Side):
         return super()._step(kind, body)
 
     def _read_welcome(self, body: bytes) -> HandshakeStep:
-        encoded, proof = body[:-PROOF_BYTES], body[-PROOF_BYTES:]
-        welcome: Welcome = _unpack_welcome(encoded)
+        encoded_welcome, proof = body[:-PROOF_BYTES], body[-PROOF_BYTES:]
+        welcome: Welcome = _unpack_welcome(encoded_welcome)
         if (reason := self._refusal_of(welcome.identity, welcome.label)) is not None:
             return self.refuse(reason)
         if not self._versions.lowest <= welcome.version <= self._versions.highest:
             return self.refuse(Refusal.OTHER_VERSION)
         if (secret := self._keyring.secret(welcome.key_id)) is None:
             return self.refuse(Refusal.OTHER_SECRET)
-        transcript = hashlib.sha256(self._hello + encoded).digest()
+
+        transcript = hashlib.sha256(self._hello + encoded_welcome).digest()
         keys = derive_keys(welcome.key_id, secret, self._private, welcome.public_key, transcript)
         if not hmac.compare_digest(proof, proof_of(keys.responder_proof)):
             return self.refuse(Refusal.OTHER_SECRET)
+
         self._keys = keys
         self._dialect = self._versions.dialect(welcome.version, welcome.features)
         return PeerProof(welcome.identity)
 
     def confirm(self) -> Send:
-        """Continue with the proven responder, which may then let this node in."""
+        """Accept the proven responder, and return our own proof, so that it can admit this node."""
         assert self._keys is not None, "confirm comes after PeerProof"
         assert not self._has_confirmed
         self._has_confirmed = True
@@ -378,14 +427,16 @@ class Responder(_Side):
     """The side that accepted the connection."""
 
     _keys: StreamKeys | None = None
+    """The keys of the stream; None until an acceptable HELLO has arrived."""
     _proven = False
 
     def receive(self, chunk: bytes) -> list[HandshakeStep]:
-        """Return the steps that follow from `chunk`.
+        """Process bytes from the peer, and return the steps that the caller has to carry out.
 
         A peer that begins with TLS is told that this node has no certificate.
         """
-        if self._keys is None and not self._buffer and chunk[:1] == TLS_RECORD:
+        is_first_chunk = self._keys is None and not self._buffer
+        if is_first_chunk and chunk[:1] == TLS_RECORD:
             return [self.refuse(Refusal.NO_TLS)]
         return super().receive(chunk)
 
@@ -404,11 +455,14 @@ class Responder(_Side):
         hello: Hello = _unpack_hello(body)
         if (reason := self._refusal_of(hello.identity, hello.label)) is not None:
             return self.refuse(reason)
-        theirs = Versions(hello.version_min, hello.version_max, Feature(hello.features))
-        if (dialect := self._versions.common(theirs)) is None:
-            return self.refuse(Refusal.OTHER_VERSION, f"it speaks {theirs}, not {self._versions}")
+        peer_versions = Versions(hello.version_min, hello.version_max, Feature(hello.features))
+        if (dialect := self._versions.common(peer_versions)) is None:
+            return self.refuse(
+                Refusal.OTHER_VERSION, f"it speaks {peer_versions}, not {self._versions}"
+            )
         if (key_id := self._keyring.common(hello.key_ids)) is None:
             return self.refuse(Refusal.OTHER_SECRET)
+
         secret = self._keyring.secret(key_id)
         assert secret is not None
         welcome = _pack_welcome(
@@ -420,10 +474,10 @@ class Responder(_Side):
         return Send(frame(FrameKind.WELCOME, welcome + proof_of(self._keys.responder_proof)))
 
     def accept(self) -> tuple[Send, SecureStream]:
-        """Let the proven peer in."""
+        """Admit the proven peer; return the ACCEPT message to send, and the established stream."""
         assert self._proven, "accept comes after PeerProof"
         keys = self._keys
         assert keys is not None
         self._done = True
-        established = self._established(keys, keys.to_initiator, keys.to_responder)
-        return Send(frame(FrameKind.ACCEPT)), established
+        stream = self._established(keys, keys.to_initiator, keys.to_responder)
+        return Send(frame(FrameKind.ACCEPT)), stream

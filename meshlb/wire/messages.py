@@ -1,9 +1,13 @@
-"""The messages that members exchange, as frozen values; `codec` converts them to bytes.
+"""Defines the messages that cluster members exchange; `codec` converts them to bytes.
 
-Owns the fields of each message and record, and the number of each message. The types of the fields
-are the schema: `schema` reads the annotations, and a test compares them with
-`protocol/messages.toml`. Must not know what a member does with a message. Times are durations,
-never clock readings. No value shows a secret in its repr.
+This module has the fields of each message and record, and the type id of each message. It must not
+know what a member does with a message. The types of the fields are the schema: `schema` reads the
+annotations, and a test compares them with `protocol/messages.toml`.
+
+Some field names recur. `request` is a number that the requester chooses and the answer repeats.
+`boot_id` is a random number that a node draws each time it starts. `stamp_ms` is a timestamp that
+orders conflicting changes. Lifetimes are sent as durations, not as clock readings, except where a
+field says otherwise. No message shows a secret in its repr.
 
 Spec: protocol/messages.toml; protocol/spec/messages.md.
 """
@@ -35,7 +39,10 @@ from meshlb.wire.values import ValuesMessage
 
 @dataclass(frozen=True, slots=True)
 class MemberUpdate:
-    """The report of `reporter` about one member; merged by (incarnation, boot_id, state)."""
+    """A SWIM gossip item, in which `reporter` reports the state of the member `name`.
+
+    Conflicting reports about a member are merged by (incarnation, boot_id, state).
+    """
 
     name: NodeName
     address: Address
@@ -43,17 +50,18 @@ class MemberUpdate:
     incarnation: int
     state: MemberState
     synced: bool
-    """Whether the member holds the whole table and may own slots."""
+    """Whether the member holds the whole stick table, and so may own slots (ranges of its keys)."""
     reporter: NodeName
     version_min: int = 0
-    """The versions that the member speaks; see protocol/spec/messages.md."""
+    """The lowest protocol version that the member speaks; see protocol/spec/messages.md."""
     version_max: int = 0
     features: int = 0
+    """The member's `Feature` bits. The highest bits carry other state; see `TERM_SHIFT`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """Asks `target` whether it is alive; the answer is an Ack with the same `seq`.
+    """Asks `target` whether it is alive. The answer is an Ack with the same `seq`.
 
     Sent in a datagram or on a stream.
     """
@@ -80,76 +88,89 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """The answer to a PingRequest whose target did not reply; the helper itself is alive."""
+    """The answer to a PingRequest whose target did not reply. It shows that the sender is alive."""
 
     seq: int
 
 
 @dataclass(frozen=True, slots=True)
 class PushPull:
-    """The sender's whole view; `wants_reply` asks for the receiver's. Stream only."""
+    """All members that the sender knows; `wants_reply` asks for the receiver's. Stream only."""
 
     members: tuple[MemberUpdate, ...]
     wants_reply: bool
     is_quorate: bool = False
-    """Whether the sender has been in the majority, or has met a member that was. If so, the
-    cluster has no other members."""
+    """Whether the sender has been in the majority, or has met a member that was.
+
+    If so, `members` is complete: the cluster has no other members.
+    """
     replaced: tuple[NodeName, ...] = ()
-    """Dead members that newcomers have replaced, and that are no longer counted."""
+    """The dead members that new members have replaced, and that are no longer counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """Asks the receiver to prove that its datagrams are not recordings. Datagram only."""
+    """Asks the receiver to prove that its datagrams are not replayed. Datagram only."""
 
     nonce: int
 
 
 @dataclass(frozen=True, slots=True)
 class ChallengeAnswer:
-    """The nonce of a Challenge, sealed by the challenged member. Datagram only."""
+    """The nonce of a Challenge, sent back encrypted by the challenged member. Datagram only."""
 
     nonce: int
 
 
 # The agreement on pins ---------------------------------------------------------------------
+#
+# A pin binds a session key to a backend. Two members agree on the new pins of a key: its primary
+# and its backup. Spec: protocol/spec/pins.md.
 
 
 class Rank(enum.IntEnum):
-    """How firmly a pin was made; the higher rank wins a merge."""
+    """Who has agreed on a pin. Of two pins of the same epoch, the one with the higher rank wins."""
 
     PROVISIONAL = 0
+    """A single node has made the pin, without agreement."""
     MINORITY = 1
+    """Nodes on the minority side of a partition have agreed on the pin."""
     QUORATE = 2
+    """Nodes of the majority have agreed on the pin."""
 
 
 @dataclass(frozen=True, slots=True)
 class PinRecord:
-    """A pin with its key, as it is sent. A tombstone has an empty backend."""
+    """A pin with its key, as it is sent. The tombstone of a removed pin has an empty backend."""
 
     key: SessionKey
     pool: PoolName
     backend: BackendName
     by: KeySource
+    """The part of the request that the session key came from, such as a cookie."""
     epoch: int
+    """The number of times that the key has been pinned again; the higher epoch wins a merge."""
     rank: Rank
     stamp_ms: int
-    """Orders pins. The node that made the pin took it from its hybrid logical clock. A merge never
-    reads it as a time; people see it as the wall-clock time of the pin."""
+    """A reading of the hybrid logical clock of the node that made the pin.
+
+    A merge uses it only to order pins. Operators see it as the wall-clock time of the pin.
+    """
     claimer: NodeName
     """The node whose client asked for the pin."""
     expires_in_ms: int
-    """The rest of the pin's idle lifetime when the message is sent."""
+    """The time left, when the message is sent, until the pin expires unless it is used."""
     ends_in_ms: int
-    """The rest of the pin's absolute lifetime (`max_age`), at least 1; 0 if it has none."""
+    """The time left of the pin's absolute lifetime (`max_age`), at least 1; 0 if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Asks the primary of `key` for its pin; `backend` is what the claimer proposes.
+    """Asks the primary of `key` for the key's pin, and proposes `backend` in case it needs one.
 
-    `moved_from` names the backend that the claimer found unusable, pinned under
-    `moved_from_epoch`; it is empty for a first claim.
+    To move a session, the sender sets `moved_from` to the backend that it found unusable, and
+    `moved_from_epoch` to the epoch of the pin to that backend. `moved_from` is empty for a first
+    claim.
     """
 
     request: int
@@ -158,6 +179,7 @@ class Claim:
     backend: BackendName
     by: KeySource
     ttl_ms: int
+    """The time after which the pin expires unless it is used."""
     max_age_ms: int
     """The longest lifetime of the pin, even if it is used; 0 if there is no limit."""
     moved_from: BackendName
@@ -173,7 +195,7 @@ class Verdict(enum.IntEnum):
     EXISTS = 1
     """There is a live pin already, which is in the answer."""
     FENCED = 2
-    """According to its own view, the answering member is not the one to ask."""
+    """The answering member is not the primary or backup to ask, according to its own view."""
     NOT_READY = 3
     """The answering member cannot decide yet; ask again."""
 
@@ -193,6 +215,7 @@ class Replicate:
 
     request: int
     view_id: int
+    """A hash of the members that own slots, as the sender knows them."""
     pin: PinRecord
 
 
@@ -207,7 +230,12 @@ class ReplicateAnswer:
 
 @dataclass(frozen=True, slots=True)
 class ViewMarker:
-    """The sender's ownership view is `view_id`; it has sent all pins that it confirmed before."""
+    """Announces that the sender now assigns primaries and backups by the view `view_id`.
+
+    The sender has already sent all pins that it confirmed under earlier views. A primary waits for
+    the markers of the other slot owners before it makes new pins, so that it overlooks no existing
+    pin.
+    """
 
     view_id: int
 
@@ -217,11 +245,12 @@ class ViewMarker:
 
 @dataclass(frozen=True, slots=True)
 class Delta:
-    """The sender's replication log after `after_seq`, up to and including `upto_seq`.
+    """Announces new pins: a section of the sender's log, which numbers its changes to pins.
 
-    Entries that a later one supersedes are left out. A receiver that has not merged everything up
-    to `after_seq` pulls the table. Only a member that leaves needs a DeltaAck, and sets
-    `wants_ack`.
+    It covers the entries after `after_seq`, up to and including `upto_seq`, except those that a
+    later one supersedes. A receiver that has not merged everything up to `after_seq` has missed
+    entries, and pulls the whole table. Only a member that is leaving the cluster needs a DeltaAck,
+    and sets `wants_ack`.
     """
 
     boot_id: BootId
@@ -233,10 +262,11 @@ class Delta:
 
 @dataclass(frozen=True, slots=True)
 class DeltaAck:
-    """The sender has merged all entries of the receiver's log up to and including `seq`.
+    """Acknowledges that the sender has merged the receiver's log up to and including `seq`.
 
-    Also the first message about pins on a new stream: the log continues after `seq`. If `boot_id`
-    is 0 or not that of the receiver, the sender has nothing of its log yet.
+    This is also the first message about pins on a new stream, where it tells the receiver to
+    continue its log after `seq`. If `boot_id` is 0 or is not the receiver's, the sender has nothing
+    of that log yet.
     """
 
     boot_id: BootId
@@ -245,7 +275,11 @@ class DeltaAck:
 
 @dataclass(frozen=True, slots=True)
 class PullRequest:
-    """Asks for the whole table in PullChunks, or with `packed` in TableRuns if both sides can."""
+    """Asks for the whole stick table.
+
+    The answer is a series of PullChunks, or of TableRuns if `packed` is set and both sides support
+    them.
+    """
 
     request: int
     packed: bool = False
@@ -253,7 +287,7 @@ class PullRequest:
 
 @dataclass(frozen=True, slots=True)
 class PullChunk:
-    """A part of the table; the last one has `last` set."""
+    """A part of the stick table, in answer to a PullRequest. The final part has `last` set."""
 
     request: int
     pins: tuple[PinRecord, ...]
@@ -264,44 +298,53 @@ Hash64 = NewType("Hash64", int)
 """The hash of one record, or the XOR of the hashes of many; see protocol/spec/replication.md."""
 
 RunName = NewType("RunName", str)
-"""The name of a pool, a backend or a node; packed records refer to it by its number."""
+"""The name of a pool, a backend or a node in a TableRun. Packed pins refer to it by its index."""
 
 PackedPins = NewType("PackedPins", bytes)
-"""Records of 39 bytes in ascending order of their keys."""
+"""Concatenated pins of 39 bytes each, in ascending order of their keys."""
 
 PackedEnds = NewType("PackedEnds", bytes)
-"""For each packed record with an absolute end: its place in the run, and the end, in 8 bytes."""
+"""Entries of 8 bytes for the pins with a `max_age`: the index in the run, and the expiry."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableRun:
-    """A part of the table with thousands of pins at once; the last one has `last` set."""
+    """A part of the stick table in bulk form, with thousands of packed pins.
+
+    A series of these runs answers a PullRequest. The final run has `last` set.
+    """
 
     request: int
     now_ms: int
-    """The sender's clock, to which the lifetimes in this run refer."""
+    """A reading of the sender's clock, to which the expiry times in this run refer."""
     stamp_ms: int
-    """The last stamp that the sender knows."""
+    """The latest pin timestamp (`PinRecord.stamp_ms`) that the sender knows."""
     names: tuple[RunName, ...]
-    """The names that earlier runs did not have; the numbers continue after theirs."""
+    """The names that no earlier run has sent. Their indexes continue from earlier runs."""
     records: PackedPins
     ends: PackedEnds
     sums: tuple[Hash64, ...]
-    """The checksums of the buckets that end in this run, in order; empty if the sender does not
-    have them."""
+    """The checksums of the buckets (key ranges) that end in this run, in order.
+
+    It is empty if the sender does not have them.
+    """
     last: bool
 
 
 # Repair ------------------------------------------------------------------------------------
+#
+# Anti-entropy: members exchange Digests to notice that their stick tables differ. They then compare
+# the checksums of buckets (key ranges), and the keys in each bucket that differs:
+# BucketHashes → BucketsDiffering → BucketKeys → BucketPins.
 
 
 BucketNumber = NewType("BucketNumber", int)
-"""The first 12 bits of the keys of one bucket, 0 to 4,095."""
+"""The number of a bucket, 0 to 4,095, which is the first 12 bits of each key in it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """How far the sender has merged the log of `origin`."""
+    """The position up to which the sender has merged the replication log of the member `origin`."""
 
     origin: NodeName
     boot_id: BootId
@@ -310,10 +353,11 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """Where the sender's log ends, what it has merged of others' logs, and the sum of its table.
+    """A summary of the sender's stick table, by which the receiver notices that it lacks pins.
 
-    The sender has sent all of its log up to `seq` on this stream. `positions` has those that are
-    new since the last Digest on the stream.
+    The sender has sent all of its own replication log up to `seq` on this stream. `positions` says
+    how far it has merged the logs of other members, where that has changed since the last Digest on
+    the stream.
     """
 
     boot_id: BootId
@@ -325,7 +369,7 @@ class Digest:
 
 @dataclass(frozen=True, slots=True)
 class BucketHashes:
-    """Asks the receiver to compare its table: the sender's 4,096 bucket checksums, in order."""
+    """Starts a comparison of stick tables, with the sender's 4,096 bucket checksums in order."""
 
     request: int
     hashes: tuple[Hash64, ...]
@@ -333,7 +377,11 @@ class BucketHashes:
 
 @dataclass(frozen=True, slots=True)
 class BucketsDiffering:
-    """Buckets that differ, each with the sum of the answering member's live records in it."""
+    """The answer to a BucketHashes, which lists the buckets whose checksums differ.
+
+    For each of them, `hashes` has the checksum of the answering member's unexpired records. The
+    answer may take several messages, and the final one has `last` set.
+    """
 
     request: int
     buckets: tuple[BucketNumber, ...]
@@ -343,7 +391,7 @@ class BucketsDiffering:
 
 @dataclass(frozen=True, slots=True)
 class KeyHash:
-    """The key and the hash of one live record."""
+    """The key and the hash of one unexpired record."""
 
     key: SessionKey
     hash: Hash64
@@ -351,37 +399,44 @@ class KeyHash:
 
 @dataclass(frozen=True, slots=True)
 class BucketKeys:
-    """All live records of the asking member whose keys are from `first` to `final`."""
+    """Lists all unexpired records of the sender with keys from `first` to `final`, inclusive."""
 
     request: int
     first: SessionKey
     final: SessionKey
     keys: tuple[KeyHash, ...]
     last: bool
-    """Whether the asking member has nothing more to compare."""
+    """Whether the sender has nothing more to compare."""
 
 
 @dataclass(frozen=True, slots=True)
 class BucketPins:
-    """What differs in the range of a BucketKeys: the answerer's pins, and keys that it lacks."""
+    """The answer to a BucketKeys, with the differences in its range of keys.
+
+    `pins` are the answering member's records that were not listed. `wanted` are the listed keys
+    that it lacks.
+    """
 
     request: int
     pins: tuple[PinRecord, ...]
     wanted: tuple[SessionKey, ...]
     last: bool
-    """Whether the range of the BucketKeys is finished."""
+    """Whether this is the final answer to that BucketKeys."""
 
 
 # Overrides ---------------------------------------------------------------------------------
 
 
 Payload = NewType("Payload", bytes)
-"""At most 16 KiB, which only the code of a topic or of a setting understands."""
+"""Opaque data of at most 16 KiB, which the code for a broadcast topic or a setting decodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class BackendOverride:
-    """An operator's override of a backend state, cluster-wide; the greatest (stamp_ms, by) wins."""
+    """A backend state that an operator has set for the whole cluster, through the member `by`.
+
+    Of two overrides for one backend, the one with the greater (stamp_ms, by) wins.
+    """
 
     pool: PoolName
     backend: BackendName
@@ -392,12 +447,15 @@ class BackendOverride:
 
 @dataclass(frozen=True, slots=True)
 class SettingOverride:
-    """An operator's override of a setting, cluster-wide; the greatest (stamp_ms, by) wins."""
+    """A setting that an operator has changed for the whole cluster, through the member `by`.
+
+    Of two overrides for one setting, the one with the greater (stamp_ms, by) wins.
+    """
 
     setting: str
     scope: str
     name: str
-    """With `scope`, whose setting it is: for a weight, the pool and the backend."""
+    """The target of the setting, together with `scope`. For a weight, they are backend and pool."""
     value: Payload
     """The packed value; empty if the configuration applies again."""
     stamp_ms: int
@@ -412,7 +470,7 @@ Override = BackendOverride | SettingOverride
 
 @dataclass(frozen=True, slots=True)
 class InstalledKey:
-    """An operator's override: every member must hold this secret, whatever its file lists."""
+    """A secret that an operator has added. Every member must hold it, even if not configured."""
 
     secret: ClusterSecret = field(repr=False)
     stamp_ms: int
@@ -421,7 +479,10 @@ class InstalledKey:
 
 @dataclass(frozen=True, slots=True)
 class KeyOverride:
-    """An operator's override of the secret `key_id`; the greatest (stamp_ms, by) wins."""
+    """An operator's command to remove the secret `key_id`, or to use it for encryption.
+
+    The field of KeyringState in which it is sent says which. The greatest (stamp_ms, by) wins.
+    """
 
     key_id: KeyId
     stamp_ms: int
@@ -430,31 +491,34 @@ class KeyOverride:
 
 @dataclass(frozen=True, slots=True)
 class CookieKey:
-    """All that remains of a replaced secret: the key that opens its cookies."""
+    """The key that is kept when a secret is replaced, to decrypt the cookies of that secret."""
 
     key: bytes = field(repr=False)
     until_s: int
-    """When the secret was replaced, by the cluster's clock; none of its cookies is younger."""
+    """The time of the replacement, on the cluster's clock. No cookie of that secret is newer."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyringState:
-    """All that the sender knows of the cluster's secrets, and which of them it holds and uses.
+    """All that the sender knows about the cluster's secrets, and which of them it holds and uses.
 
-    The first message on a new stream, sent again after each change. `held`, `sealing` and `in_file`
-    are only about the sender; the receiver merges all other fields.
+    This is the first message on a new stream, and is sent again after each change. `held`,
+    `sealing` and `in_file` describe only the sender. The receiver merges all other fields into its
+    own state.
     """
 
     installed: tuple[InstalledKey, ...]
     removed: tuple[KeyOverride, ...]
     use: KeyOverride | None
-    """Which secret seals; None if no operator has chosen one, so that each node uses its first
-    secret."""
+    """The secret that an operator has chosen for encryption; if None, each node uses its first."""
     held: tuple[KeyId, ...]
+    """The secrets that the sender holds."""
     sealing: KeyId
+    """The secret with which the sender encrypts."""
     hash_key: HashKey = field(repr=False)
+    """The key under which session keys are hashed. It stays the same when secrets change."""
     hash_key_born_ms: int
-    """When a cluster first used `hash_key`; 0 if none has yet. The oldest hash key stays."""
+    """The time at which a cluster first used `hash_key`, or 0 if none has. The oldest key wins."""
     cookie_keys: tuple[CookieKey, ...] = ()
     in_file: tuple[KeyId, ...] = ()
     """The secrets with which the sender would start if it lost its `data_dir`."""
@@ -467,7 +531,7 @@ TopicName = NewType("TopicName", str)
 """The subject of a broadcast; each topic has a handler."""
 
 POSTED: Final = 0
-"""The number of a broadcast that nobody acknowledges."""
+"""The `number` of a best-effort broadcast, which is not acknowledged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,20 +539,22 @@ class Broadcast:
     """A payload for every member, which sends a BroadcastAck once it has handled it."""
 
     number: int
-    """Counts the broadcasts of this boot of the sender. Except for `POSTED`, a repeated number
-    means a repeated broadcast."""
+    """The sequence number of the broadcast, counted since the sender started.
+
+    A repeated number means a repeated broadcast, unless it is `POSTED`.
+    """
     topic: TopicName
     payload: Payload
 
 
 @dataclass(frozen=True, slots=True)
 class BroadcastAck:
-    """The sender has handled the broadcast `number`."""
+    """Acknowledges that the sender has handled the broadcast `number`."""
 
     number: int
 
 
-# Numbers and carriers ----------------------------------------------------------------------
+# Type ids and transports -------------------------------------------------------------------
 
 
 TYPE_IDS: dict[int, type] = {

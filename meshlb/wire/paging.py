@@ -1,4 +1,4 @@
-"""Cuts the rows of a report into pages that each fit a payload."""
+"""Splits the rows of a report into pages, each of which fits into the payload of a broadcast."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final, TypeVar
@@ -8,22 +8,22 @@ import msgpack
 from meshlb.wire.limits import PAYLOAD_BYTES_MAX
 
 PAGE_BYTES_MAX: Final = PAYLOAD_BYTES_MAX - 32
-"""The size of a page's packed rows, which leaves room for three numbers next to them."""
+"""The size limit for a page's packed rows. It leaves space for three numbers in the payload."""
 
 T = TypeVar("T")
 
 
 def paginate(rows: Iterable[T]) -> Iterator[tuple[T, ...]]:
-    """Yield the rows in order, or one empty page if there are none. Each row must fit a page."""
+    """Yield the rows in pages, or one empty page if there are none. Each row must fit a page."""
     page: list[T] = []
     pack = msgpack.Packer().pack
-    room_bytes = PAGE_BYTES_MAX
+    free_bytes = PAGE_BYTES_MAX
     for row in rows:
         size_bytes = len(pack(row))
-        if size_bytes > room_bytes:
+        if size_bytes > free_bytes:
             yield tuple(page)
             page = []
-            room_bytes = PAGE_BYTES_MAX
+            free_bytes = PAGE_BYTES_MAX
         page.append(row)
-        room_bytes -= size_bytes
+        free_bytes -= size_bytes
     yield tuple(page)

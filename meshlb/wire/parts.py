@@ -22,21 +22,23 @@ from meshlb.wire.values import (
 )
 
 WHOLE_BYTES_MAX: Final = 1024 * 1024 + 4 * 1024
-"""The longest message: the largest value with its key and everything else. A longer one is
-dropped."""
+"""The size limit of a reassembled message: the largest value, with its key and all other fields.
+
+A longer message is dropped.
+"""
 
 _WITH_VALUE: Final = (Accept, RecordAnswer, DelegateAsk, DelegateAnswer)
 
 
 def is_large(message: ValuesMessage) -> bool:
     """Return whether the value in `message` makes it too large for a frame."""
-    if type(message) in _WITH_VALUE:  # A failing `isinstance` takes much longer.
-        carried: Value | None = message.value  # type: ignore[union-attr]  # each of these has one
+    if type(message) in _WITH_VALUE:  # `isinstance` would take much longer to say no.
+        value: Value | None = message.value  # type: ignore[union-attr]  # each of these has one
     elif type(message) is Records and len(message.records) == 1:
-        carried = message.records[0].value
+        value = message.records[0].value
     else:
         return False
-    return carried is not None and len(carried.data) > VALUE_PART_BYTES_MAX
+    return value is not None and len(value.data) > VALUE_PART_BYTES_MAX
 
 
 def cut(message: ValuesMessage) -> tuple[ValuesMessage, ...]:
@@ -44,32 +46,33 @@ def cut(message: ValuesMessage) -> tuple[ValuesMessage, ...]:
     if not is_large(message):
         return (message,)
     encoded = encode_alone(message)
-    places = range(0, len(encoded), VALUE_PART_BYTES_MAX)
+    offsets = range(0, len(encoded), VALUE_PART_BYTES_MAX)
     return tuple(
-        ValuesPart(encoded[place : place + VALUE_PART_BYTES_MAX], place == places[-1])
-        for place in places
+        ValuesPart(encoded[offset : offset + VALUE_PART_BYTES_MAX], offset == offsets[-1])
+        for offset in offsets
     )
 
 
 class MessageAssembler:
-    """The parts of a message that have arrived on one stream."""
+    """Collects the parts of a large message that arrive on one stream, and joins them."""
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
         self._size = 0
 
     def add(self, part: ValuesPart) -> ValuesMessage | None:
-        """Add a part; return the whole message once `part` was the last one.
+        """Add a part, and return the whole message if that part was the last one.
 
-        None if parts are missing, or if they are not a valid message together.
+        Return None if more parts are to come, or if the parts do not form a valid message.
         """
         self._parts.append(part.data)
         self._size += len(part.data)
-        if self._size > WHOLE_BYTES_MAX:
+        if self._size > WHOLE_BYTES_MAX:  # Drop what has arrived of an oversized message.
             self._parts = []
             self._size = 0
         if not part.is_last:
             return None
+
         encoded = b"".join(self._parts)
         self._parts = []
         self._size = 0
@@ -77,4 +80,5 @@ class MessageAssembler:
             message = decode_alone(encoded, bin_bytes_max=WHOLE_BYTES_MAX)
         except WireError:
             return None
+        # Only the messages that carry a value are sent in parts.
         return message if isinstance(message, (_WITH_VALUE, Records)) else None

@@ -1,14 +1,22 @@
 """Generates the functions that read and write messages, from the annotations of their fields.
 
-For `Ack(seq: int)`, for example, the reader checks that `seq` is an unsigned integer. Named tuples
-need no writer. For each class, one function checks all fields in one expression and makes the
-value, and another one takes the value apart. They are generated once, as `dataclass` generates a
-constructor: a loop over the fields would take three times as long, and a node does nothing more
-often.
+Each class gets a reader, which validates what msgpack has parsed and builds the object, and a
+writer, which turns the object into a tuple for msgpack. Named tuples need no writer. For
+`Ack(seq: int)`, the reader is roughly:
 
-`CodecGenerator.reader` and `writer` collect source text and return a function's name; `function`
-compiles it. Each field's annotation (`hint`) gives two expressions: a `test` of what msgpack has
-read, empty if none is needed, and the value that is `made` from it.
+    def read_Ack(values):
+        value0, = values
+        if not (type(value0) is int and value0 >= 0):
+            raise WireError("a field of a Ack is invalid")
+        return Ack(value0)
+
+The functions are generated once, as `dataclass` generates a constructor. A loop over the fields
+would take three times as long, and a node does nothing more often than this.
+
+`CodecGenerator.reader` and `writer` collect the source text of a function and return its name;
+`CodecGenerator.function` compiles it. The type hint of each field gives two expressions. The check
+says whether the parsed value is valid, and is empty if none is needed. The conversion makes the
+field's value from it.
 
 Spec: protocol/spec/messages.md.
 """
@@ -77,13 +85,13 @@ from meshlb.wire.messages import (
 from meshlb.wire.values import KeyBallot, KeyRecord, PackedBallot, RequestNumber, ValueKey
 
 ValueReader = Callable[[Any], Any]
-"""Converts what msgpack has read into a value, or raises `WireError`."""
+"""A function that converts what msgpack has parsed into a value, or raises `WireError`."""
 
 ValueWriter = Callable[[Any], tuple[Any, ...]]
-"""Converts a value into what msgpack writes."""
+"""A function that converts a value into the tuple that msgpack packs."""
 
 NAMES_REMEMBERED_MAX = 4_096
-"""The most node names whose validity is cached."""
+"""The number of node names for which the result of `is_node_name` is cached."""
 
 _COUNT_MAX: dict[object, int] = {
     MemberUpdate: MEMBERS_PER_MESSAGE_MAX,
@@ -101,6 +109,7 @@ _COUNT_MAX: dict[object, int] = {
     PackedBallot: PACKED_BALLOTS_MAX,
     RequestNumber: MESSAGES_PER_FRAME_MAX,
 }
+"""The maximum length of an array, by the type of its items."""
 _PORT_MAX = 65_535
 _NODE_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_BYTES_MAX}}}").fullmatch
 
@@ -111,19 +120,22 @@ def is_node_name(text: str) -> bool:
     return _NODE_NAME(text) is not None
 
 
-# msgpack has checked the length of texts, and has no integer above 2**64 - 1.
+# These are templates of checks, in which `{0}` stands for the variable. They need no upper bounds:
+# msgpack has checked the length of strings, and has no integer above 2**64 - 1.
 _UNSIGNED = "type({0}) is int and {0} >= 0"
 _TEXT = "type({0}) is str"
 _FILLED_TEXT = "type({0}) is str and {0} != ''"
 
 
 def _exactly(size_bytes: int) -> str:
+    """Return the check template for a byte string of exactly `size_bytes` bytes."""
     return f"type({{0}}) is bytes and len({{0}}) == {size_bytes}"
 
 
-def _at_most(count_max: int, size_bytes: int = 1) -> str:
-    is_short = f"len({{0}}) <= {count_max * size_bytes}"
-    return f"type({{0}}) is bytes and len({{0}}) % {size_bytes} == 0 and {is_short}"
+def _at_most(count_max: int, item_bytes: int = 1) -> str:
+    """Return the check template for a byte string with up to `count_max` items of a fixed size."""
+    length_check = f"len({{0}}) <= {count_max * item_bytes}"
+    return f"type({{0}}) is bytes and len({{0}}) % {item_bytes} == 0 and {length_check}"
 
 
 _SCALARS: dict[Any, str] = {
@@ -151,79 +163,90 @@ _SCALARS: dict[Any, str] = {
     str: _TEXT,
     float: "type({0}) in (float, int)",
 }
-"""For each type of field, the condition under which a value `{0}` is valid and used as it is."""
+"""The check template for each type of field whose parsed value `{0}` needs no conversion."""
 
 
 def byte_string(name: Any, size_bytes: int) -> None:
-    """Make the NewType `name` a field type: exactly `size_bytes` bytes."""
+    """Allow a NewType as the type of fields, which then hold exactly `size_bytes` bytes."""
     _SCALARS[name] = _exactly(size_bytes)
 
 
 def text(name: Any) -> None:
-    """Make the NewType `name` a field type: text that is not empty."""
+    """Allow a NewType as the type of fields, which then hold a string that is not empty."""
     _SCALARS[name] = _FILLED_TEXT
 
 
 class CodecGenerator:
-    """Functions that read and write values; parts that several of them need are generated once."""
+    """Generates and compiles readers and writers. Those of shared types are compiled only once."""
 
     def __init__(self, *, items_max: int = VALUES_PER_FIELD_MAX) -> None:
-        """`items_max` limits the arrays of everything that has no limit of its own."""
+        """Create a generator; `items_max` limits the arrays of item types without a limit."""
         self._items_max = items_max
         self._names: dict[str, Any] = {"WireError": WireError}
-        """The names to which the functions refer, and the functions themselves."""
+        """The globals of the generated code: the compiled functions, and what they refer to."""
         self._tables: dict[str, str] = {}
         """The source of the dicts that map values to the members of enums, by name."""
         self._functions: dict[str, str] = {}
-        """The source of the requested functions, by name."""
+        """The source of the generated functions, by name."""
 
     def function(self, name: str) -> Any:
-        """Return the function whose name `reader` or `writer` has returned."""
+        """Return the generated function called `name`, and compile it first if necessary."""
         if name not in self._names:
             sources = {**self._tables, **self._functions}
-            exec("\n".join(sources[it] for it in sources.keys() - self._names), self._names)
+            # Compile everything that is not compiled yet, since the function may call other ones.
+            exec(
+                "\n".join(sources[new_name] for new_name in sources.keys() - self._names),
+                self._names,
+            )
         return self._names[name]
 
     # Reading -----------------------------------------------------------------------------
 
     def any_reader(self, hint: Any) -> str:
-        """Return the name of a function that makes a value of type `hint`, a class or not."""
-        test, made = self._value(hint, "value")
+        """Generate a reader for any type `hint`, which need not be a class; return its name."""
+        check, conversion = self._value(hint, "value")
         self._functions["read"] = f"""
 def read(value):
-    if not ({test or "True"}):
+    if not ({check or "True"}):
         raise WireError("a value of another type than expected")
-    return {made}
+    return {conversion}
 """
         return "read"
 
     def reader(self, cls: type[Any], *, skipped: int = 0) -> str:
-        """Generate a reader for `cls` that first skips `skipped` items; return its name.
+        """Generate a reader for the dataclass or named tuple `cls`, and return its name.
 
-        The function ignores additional fields, and accepts that fields with a default are missing.
+        The reader skips the first `skipped` items of its array, such as a type id. It ignores
+        additional fields, and accepts that fields with a default are missing.
 
         Raises:
-            TypeError: an annotation has no form on the wire, which is a bug of meshlb.
+            TypeError: an annotation has no encoding on the wire, which is a bug in meshlb.
         """
-        name = f"read_{cls.__name__}" + f"_behind_{skipped}" * bool(skipped)
+        name = f"read_{cls.__name__}" + (f"_behind_{skipped}" if skipped else "")
         if name in self._functions:
             return name
+
         hints = typing.get_type_hints(cls)
         fields = _fields_of(cls)
-        variables = [f"value{place}" for place in range(len(fields))]
-        tests = []
-        arguments = []
-        for variable, name_of_field in zip(variables, fields, strict=True):
-            test, argument = self._value(hints[name_of_field], variable)
-            tests += [test] * bool(test)
-            arguments.append(argument)
+        variables = [f"value{index}" for index in range(len(fields))]
+        checks = []
+        conversions = []
+        for variable, field_name in zip(variables, fields, strict=True):
+            check, conversion = self._value(hints[field_name], variable)
+            if check:
+                checks += [check]
+            conversions.append(conversion)
+
+        # A default that is a named tuple becomes a plain tuple, as msgpack would have parsed it.
         defaults = tuple(
-            tuple(it) if isinstance(it, tuple) else it  # A record, as msgpack would have read it.
-            for it in fields.values()
-            if it is not dataclasses.MISSING
+            tuple(default) if isinstance(default, tuple) else default
+            for default in fields.values()
+            if default is not dataclasses.MISSING
         )
         count = skipped + len(fields)
+        # These are the arguments of `completed`, which adjusts an array of another length.
         shape = f"{cls.__name__!r}, {count}, {count - len(defaults)}, {defaults!r}"
+
         self._names |= {cls.__name__: cls, "completed": completed}
         self._names |= {"new_tuple": tuple.__new__, "new_object": object.__new__}
         self._functions[name] = f"""
@@ -231,25 +254,33 @@ def {name}(values):
     if type(values) is not tuple or len(values) != {count}:
         values = completed(values, {shape})
     {"".join(f"{variable}, " for variable in ["_"] * skipped + variables) or "()"} = values
-    if not ({" and ".join(tests) or "True"}):
+    if not ({" and ".join(checks) or "True"}):
         raise WireError("a field of a {cls.__name__} is invalid")
-    {_construction(cls, dict(zip(fields, arguments, strict=True)))}
+    {_construction(cls, dict(zip(fields, conversions, strict=True)))}
 """
         return name
 
     def _value(self, hint: Any, variable: str) -> tuple[str, str]:
-        """Return the condition for a variable from msgpack, and the expression for its value."""
+        """Return the source of two expressions for a `variable` that should have the type `hint`.
+
+        The first checks the parsed value, and is empty if no check is needed here. The second
+        converts it.
+        """
         if hint is Any:
             return "", variable
-        present, is_optional = _without_none(hint)
+
+        inner_hint, is_optional = _without_none(hint)
         if is_optional:
-            test, value = self._value(present, variable)
-            absent = f"{variable} is None"
-            return f"({absent} or {test})" * bool(test), f"None if {absent} else {value}"
+            check, conversion = self._value(inner_hint, variable)
+            none_check = f"{variable} is None"
+            optional_check = f"({none_check} or {check})" if check else ""
+            return optional_check, f"None if {none_check} else {conversion}"
+
         if hint in _SCALARS:
-            if "is_node_name" in _SCALARS[hint]:
+            if "is_node_name" in _SCALARS[hint]:  # The generated check calls this function.
                 self._names["is_node_name"] = is_node_name
             return _SCALARS[hint].format(variable), variable
+
         if isinstance(hint, type) and issubclass(hint, enum.Enum):
             table = f"{hint.__name__}_BY_VALUE"
             self._names[hint.__name__] = hint
@@ -257,8 +288,13 @@ def {name}(values):
                 f"{table} = {{member.value: member for member in {hint.__name__}}}"
             )
             # Check the type first: True equals 1, and an unhashable value would raise a TypeError.
-            kind = type(next(iter(hint)).value).__name__
-            return f"type({variable}) is {kind} and {variable} in {table}", f"{table}[{variable}]"
+            value_type = type(next(iter(hint)).value).__name__
+            return (
+                f"type({variable}) is {value_type} and {variable} in {table}",
+                f"{table}[{variable}]",
+            )
+
+        # A compound type has a reader of its own, which does the checking.
         return "", f"{self._nested(hint)}({variable})"
 
     def _nested(self, hint: Any) -> str:
@@ -266,64 +302,74 @@ def {name}(values):
         if hint is Address:
             self._names[read_address.__name__] = read_address
             return read_address.__name__
-        if dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):
+        if dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):  # The latter: a named tuple.
             return self.reader(typing.cast("type[Any]", hint))
-        kind = typing.get_origin(hint)
-        arguments = typing.get_args(hint)
-        if kind is Sequence or arguments[1:] == (...,):
-            return self._sequence(arguments[0])
-        if kind is tuple:
-            return self._tuple(hint, arguments)
-        if kind in (dict, Mapping):
-            return self._mapping(hint, *arguments)
+        origin = typing.get_origin(hint)
+        type_arguments = typing.get_args(hint)
+        if origin is Sequence or type_arguments[1:] == (...,):  # `Sequence[X]` or `tuple[X, ...]`
+            return self._sequence(type_arguments[0])
+        if origin is tuple:
+            return self._tuple(hint, type_arguments)
+        if origin in (dict, Mapping):
+            return self._mapping(hint, *type_arguments)
         raise TypeError(f"no wire form for {hint!r}")
 
-    def _tuple(self, hint: Any, arguments: tuple[Any, ...]) -> str:
+    def _tuple(self, hint: Any, item_hints: tuple[Any, ...]) -> str:
+        """Generate a reader for a tuple of fixed length, such as `tuple[X, Y]`; return its name."""
         name = f"read_{_name_of(hint)}"
-        items = [f"item{at}" for at in range(len(arguments))]
-        tests, made = zip(*map(self._value, arguments, items), strict=True)
+        items = [f"item{index}" for index in range(len(item_hints))]
+        checks, conversions = zip(*map(self._value, item_hints, items), strict=True)
         self._functions[name] = f"""
 def {name}(values):
     if type(values) is not tuple or len(values) != {len(items)}:
         raise WireError("expected an array of {len(items)}")
     {", ".join(items)}, = values
-    if not ({" and ".join(filter(None, tests)) or "True"}):
+    if not ({" and ".join(filter(None, checks)) or "True"}):
         raise WireError("a value in an array is invalid")
-    return {", ".join(made)},
+    return {", ".join(conversions)},
 """
         return name
 
-    def _mapping(self, hint: Any, of_key: Any, of_value: Any) -> str:
+    def _mapping(self, hint: Any, key_hint: Any, value_hint: Any) -> str:
+        """Generate a reader for a dict, and return its name."""
         name = f"read_{_name_of(hint)}"
-        tests, made = zip(self._value(of_key, "key"), self._value(of_value, "item"), strict=True)
+        checks, conversions = zip(
+            self._value(key_hint, "key"), self._value(value_hint, "item"), strict=True
+        )
         self._functions[name] = f"""
 def {name}(values):
     if type(values) is not dict:
         raise WireError("expected a map")
-    if not all([{" and ".join(filter(None, tests)) or "True"} for key, item in values.items()]):
+    if not all([{" and ".join(filter(None, checks)) or "True"} for key, item in values.items()]):
         raise WireError("a key or a value in a map is invalid")
-    return {{{": ".join(made)} for key, item in values.items()}}
+    return {{{": ".join(conversions)} for key, item in values.items()}}
 """
         return name
 
-    def _sequence(self, hint: Any) -> str:
-        name = f"read_each_{_name_of(hint)}"
-        test, item = self._value(hint, "item")
-        count_max = _COUNT_MAX.get(hint, self._items_max)
+    def _sequence(self, item_hint: Any) -> str:
+        """Generate a reader for an array whose items all have one type, and return its name."""
+        name = f"read_each_{_name_of(item_hint)}"
+        check, conversion = self._value(item_hint, "item")
+        count_max = _COUNT_MAX.get(item_hint, self._items_max)
+        # If the items need no conversion, the reader returns the parsed tuple without copying it.
         self._functions[name] = f"""
 def {name}(values):
     if type(values) is not tuple or len(values) > {count_max}:
         raise WireError("expected an array of at most {count_max}")
-    if {f"not all([{test} for item in values])" if test else "False"}:
+    if {f"not all([{check} for item in values])" if check else "False"}:
         raise WireError("a value in an array is invalid")
-    return {"values" if item == "item" else f"tuple([{item} for item in values])"}
+    return {"values" if conversion == "item" else f"tuple([{conversion} for item in values])"}
 """
         return name
 
     # Writing -----------------------------------------------------------------------------
 
     def writer(self, cls: type[Any], *prefix: int) -> str:
-        """Return the name of a function that returns the fields of a `cls`, after `prefix`."""
+        """Generate a writer for the dataclass `cls`, and return its name.
+
+        The writer returns a tuple of the numbers in `prefix`, such as a type id, followed by the
+        fields.
+        """
         name = f"write_{cls.__name__}" + "".join(f"_as_{number}" for number in prefix)
         if name not in self._functions:
             items = "".join(f"{number}, " for number in prefix) + self._parts(cls, "value")
@@ -334,6 +380,7 @@ def {name}(value):
         return name
 
     def _parts(self, cls: type[Any], value: str) -> str:
+        """Return the source that lists the fields of the expression `value`, each with a comma."""
         hints = typing.get_type_hints(cls)
         return "".join(
             f"{self._part(hints[field.name], f'{value}.{field.name}')}, "
@@ -341,23 +388,28 @@ def {name}(value):
         )
 
     def _part(self, hint: Any, value: str) -> str:
-        """Return an expression for `value` in which dataclasses have become tuples."""
-        present, is_optional = _without_none(hint)
-        if dataclasses.is_dataclass(present):
-            parts = f"({self._parts(typing.cast('type[Any]', present), value)})"
-            return f"None if {value} is None else {parts}" if is_optional else parts
-        item = next(iter(typing.get_args(hint)), None)
-        if typing.get_origin(hint) is tuple and dataclasses.is_dataclass(item):
-            return (
-                f"tuple([{self.writer(typing.cast('type[Any]', item))}(item) for item in {value}])"
-            )
+        """Return the source that converts the expression `value`; dataclasses become tuples."""
+        inner_hint, is_optional = _without_none(hint)
+        if dataclasses.is_dataclass(inner_hint):
+            as_tuple = f"({self._parts(typing.cast('type[Any]', inner_hint), value)})"
+            return f"None if {value} is None else {as_tuple}" if is_optional else as_tuple
+        item_hint = next(iter(typing.get_args(hint)), None)
+        if typing.get_origin(hint) is tuple and dataclasses.is_dataclass(item_hint):
+            item_writer = self.writer(typing.cast("type[Any]", item_hint))
+            return f"tuple([{item_writer}(item) for item in {value}])"
         return value
 
 
 def completed(
     values: Any, name: str, count: int, required: int, defaults: tuple[Any, ...]
 ) -> tuple[Any, ...]:
-    """Return `values` with `count` items: drop additional ones, add defaults for missing ones.
+    """Pad or trim the parsed fields of the class `name` to `count` items.
+
+    Additional fields, which a later version may send, are dropped. Missing ones get their defaults.
+
+    Args:
+        required: the number of leading items that have no default.
+        defaults: the defaults of the items after those.
 
     Raises:
         WireError: a field without a default is missing.
@@ -370,10 +422,15 @@ def completed(
 
 
 def _construction(cls: type[Any], fields: Mapping[str, str]) -> str:
-    """Return a line that returns a `cls`, if possible without the slow call of its constructor."""
-    arguments = "".join(f"{each}, " for each in fields.values())
+    """Return a line of source that builds and returns an instance of `cls`.
+
+    `fields` has the expression for each field. Calling the constructor is slow, so the line
+    bypasses it if possible.
+    """
+    arguments = "".join(f"{expression}, " for expression in fields.values())
     if not dataclasses.is_dataclass(cls):
         return f"return new_tuple({cls.__name__}, ({arguments}))"
+    # The constructor is needed to run `__post_init__`, or to set the fields of a frozen class.
     if hasattr(cls, "__post_init__") or "__setattr__" in vars(cls):
         return f"return {cls.__name__}({arguments})"
     assignments = "".join(f"made.{name} = {value}; " for name, value in fields.items())
@@ -381,7 +438,7 @@ def _construction(cls: type[Any], fields: Mapping[str, str]) -> str:
 
 
 def _name_of(hint: Any) -> str:
-    """Return a part for the name of a function, which is different for each type."""
+    """Return a name for the type `hint` that is unique, and valid as part of a function's name."""
     return re.sub(r"\W+", "_", str(hint)) if typing.get_args(hint) else str(hint.__name__)
 
 
@@ -389,12 +446,15 @@ def _fields_of(cls: type[Any]) -> dict[str, Any]:
     """Return the fields of a dataclass or a named tuple, with their defaults."""
     if dataclasses.is_dataclass(cls):
         return {field.name: field.default for field in dataclasses.fields(cls)}
-    named = typing.cast("Any", cls)
-    return {name: named._field_defaults.get(name, dataclasses.MISSING) for name in named._fields}
+    named_tuple = typing.cast("Any", cls)
+    return {
+        name: named_tuple._field_defaults.get(name, dataclasses.MISSING)
+        for name in named_tuple._fields
+    }
 
 
 def _without_none(hint: Any) -> tuple[Any, bool]:
-    """Return the type without None, and whether it allowed None."""
+    """Return `(X, True)` for the hint `X | None`, and `(hint, False)` for any other hint."""
     arguments = typing.get_args(hint)
     is_union = typing.get_origin(hint) in (types.UnionType, typing.Union)
     if is_union and arguments[1:] == (types.NoneType,):

@@ -1,11 +1,12 @@
-"""Sealing: authenticated encryption of datagrams and stream frames.
+"""Seals and opens the datagrams and stream frames between members, with AES-GCM.
 
-Owns the keyring, the unencrypted header of a datagram, the replay window, and the frames of a
-stream once its handshake is done.
+To seal is to encrypt and authenticate; to open is to verify and decrypt. This module has the
+keyring, the unencrypted header of a datagram, the replay window, and the framing of a stream after
+its handshake.
 
-No pair of key and nonce repeats. A datagram key belongs to one (secret, sender, boot id). The boot
-id is random for each start, and the nonce is a counter. A stream key belongs to one handshake and
-direction, and its nonce is a counter too.
+AES-GCM requires that no pair of key and nonce repeats. A datagram key is derived from the secret,
+the sender's name and its boot id, which is random for each start of the sender; the nonce is a
+counter. A stream key belongs to one handshake and one direction, and its nonce is a counter too.
 
 Spec: protocol/spec/sealing.md.
 """
@@ -37,24 +38,27 @@ from meshlb.wire.limits import (
 )
 
 ClusterLabel = NewType("ClusterLabel", bytes)
-"""8 bytes that identify the name of the cluster."""
+"""A hash of the cluster's name, 8 bytes long."""
 
 CLUSTER_LABEL_BYTES = 8
 
 DATAGRAM_VERSION = 1
 _HEADER = struct.Struct(f"!B{KEY_ID_BYTES}s{CLUSTER_LABEL_BYTES}sQQB")
+"""A datagram's version, key id, cluster label, boot id, counter, and the length of the sender's
+name, which follows."""
 _FRAME_LENGTH = struct.Struct("!I")
 _NONCE = struct.Struct("!IQ")
+"""The layout of a nonce: four zero bytes and the counter."""
 _COUNTER_MAX = 2**64 - 1
 
 GAP_S_MIN = 10.0
-"""A longer time between two datagrams may mean that the machine was restored from a snapshot."""
+"""The gap between two datagrams above which the machine may have been restored from a snapshot."""
 
 GAP_S_MAX = 1e8
-"""A longer gap counts as this long, so that a wrong clock cannot use up the counter."""
+"""The longest gap that is counted, so that a wrong clock cannot use up the counter."""
 
 SKIPPED_PER_S = 1 << 18
-"""The counters that are skipped for each second of a gap; no node seals that many datagrams."""
+"""The counter values that are skipped per second of a gap; no node seals that many datagrams."""
 
 
 def cluster_label(cluster_name: str) -> ClusterLabel:
@@ -87,8 +91,8 @@ class Keyring:
 
     def secret(self, key_id: bytes) -> bytes | None:
         """Return the secret with this id; None if this keyring does not hold it."""
-        for known, secret in zip(self.key_ids, self.secrets, strict=True):
-            if known == key_id:
+        for held_id, secret in zip(self.key_ids, self.secrets, strict=True):
+            if held_id == key_id:
                 return secret
         return None
 
@@ -103,7 +107,7 @@ def _datagram_cipher(secret: bytes, key_id: bytes, sender: str, boot_id: int) ->
 
 
 class DatagramSealer:
-    """Seals the datagrams of this node; each start of the process has its own."""
+    """Seals the outgoing datagrams of this node. Each start of the process has its own sealer."""
 
     def __init__(
         self, keyring: Keyring, *, label: ClusterLabel, sender: NodeName, boot_id: BootId
@@ -113,24 +117,31 @@ class DatagramSealer:
         self._boot_id = boot_id
         self._counter = 0
         self._noted_at: float | None = None
+        """The wall-clock time of the last call of `note_time`."""
         self.set_keyring(keyring)
 
     def note_time(self, wall_now: float) -> None:
-        """Skip the nonces that may have been used before a restore from a snapshot (S2)."""
+        """Advance the counter if the wall clock has jumped ahead since the last call.
+
+        The machine may have been restored from a snapshot, and would then repeat the nonces that it
+        had used after the snapshot was taken.
+
+        Spec: protocol/spec/sealing.md, S2.
+        """
         gap_s = 0.0 if self._noted_at is None else wall_now - self._noted_at
         self._noted_at = wall_now
         if gap_s > GAP_S_MIN and self._counter < _COUNTER_MAX // 2:
             self._counter += int(min(gap_s, GAP_S_MAX) * SKIPPED_PER_S)
 
     def set_keyring(self, keyring: Keyring) -> None:
-        """Seal with the first secret of `keyring` from now on; the counter continues."""
+        """Seal with the first secret of `keyring` from now on. The counter is not reset."""
         self._key_id = keyring.key_ids[0]
         self._cipher = _datagram_cipher(
             keyring.secrets[0], self._key_id, self._sender, self._boot_id
         )
 
     def seal(self, plain: bytes) -> bytes:
-        """Return the datagram for `plain`, which has at most `DATAGRAM_PLAIN_BYTES_MAX` bytes."""
+        """Return the datagram for a plaintext of at most `DATAGRAM_PLAIN_BYTES_MAX` bytes."""
         self._counter += 1
         name = self._sender.encode()
         header = (
@@ -157,13 +168,15 @@ class OpenedDatagram:
     boot_id: BootId
     counter: int
     is_proven: bool
-    """Whether the datagram was sealed after its sender answered a challenge, so that it is not a
-    recording."""
+    """Whether the sender sealed the datagram after answering our challenge, so it is no replay."""
     plain: bytes
 
 
 class ReplayWindow:
-    """The counters of one sender that were seen: the newest, and a bit for each one before it."""
+    """A sliding anti-replay window over the datagram counters of one sender, as in IPsec.
+
+    Bit n of `_seen` says whether the counter `_newest - n` has been seen.
+    """
 
     __slots__ = ("_newest", "_seen")
 
@@ -173,19 +186,19 @@ class ReplayWindow:
         self._seen = (1 << REPLAY_WINDOW_BITS) - 1
 
     def is_fresh(self, counter: int) -> bool:
-        """Return whether `counter` was not seen, and is recent enough to tell."""
+        """Return whether `counter` is new. One that is too old for the window counts as seen."""
         age = self._newest - counter
         if age < 0:
             return True
-        return age < REPLAY_WINDOW_BITS and not self._seen >> age & 1
+        return age < REPLAY_WINDOW_BITS and not (self._seen >> age) & 1
 
     def accept(self, counter: int) -> None:
         """Mark the fresh `counter` as seen, once its datagram has been opened."""
         ahead = counter - self._newest
-        if ahead <= 0:
+        if ahead <= 0:  # It has arrived out of order, and is inside the window.
             self._seen |= 1 << -ahead
-        elif ahead < REPLAY_WINDOW_BITS:
-            self._seen = (self._seen << ahead | 1) & (1 << REPLAY_WINDOW_BITS) - 1
+        elif ahead < REPLAY_WINDOW_BITS:  # Slide the window, and drop the bits that leave it.
+            self._seen = ((self._seen << ahead) | 1) & ((1 << REPLAY_WINDOW_BITS) - 1)
             self._newest = counter
         else:
             self._seen = 1
@@ -205,25 +218,27 @@ class DatagramError(SealError):
 
 
 class DatagramOpener:
-    """Opens the datagrams of peers that were introduced, each datagram at most once.
+    """Opens the datagrams of known senders, and refuses replays.
 
-    A datagram of a (sender, boot id) that was not introduced is refused before any key is derived.
-    Otherwise a node that has just started, and has seen no datagram from an earlier start of the
-    sender, would accept recordings of them. The caller decides who is introduced.
+    A sender is a name together with a boot id, and the caller makes it known with `introduce`. A
+    datagram of an unknown sender is refused before any key is derived. Otherwise a node that has
+    just started would accept replayed datagrams from an earlier boot of that peer, since it has
+    seen none of them.
 
-    Datagrams from the current start of the sender can be recordings as well, if this node has
-    started later. So an opened datagram is marked as unproven until `prove` was called for its
-    sender.
+    Datagrams from the sender's current boot can be replays too, if this node started later than the
+    sender. So opened datagrams are marked as unproven until the sender has answered a challenge,
+    which the caller reports with `prove`.
     """
 
     def __init__(self, keyring: Keyring, *, label: ClusterLabel) -> None:
         self._label = label
         self._keyring = keyring
         self._peers: dict[tuple[str, int], ReplayWindow | None] = {}
+        """The replay window of each known (name, boot id); None until `prove` is called."""
         self._ciphers = lru_cache(maxsize=2 * REPLAY_SENDERS_MAX)(_datagram_cipher)
 
     def set_keyring(self, keyring: Keyring) -> None:
-        """Open with the secrets of `keyring` from now on; the windows stay."""
+        """Open with the secrets of `keyring` from now on. The replay windows are kept."""
         self._keyring = keyring
         self._ciphers.cache_clear()
 
@@ -234,40 +249,48 @@ class DatagramOpener:
         keep_newest(self._peers, (sender, boot_id), None, REPLAY_SENDERS_MAX)
 
     def prove(self, sender: NodeName, boot_id: BootId, *, counter: int) -> None:
-        """Note that this start of `sender` has just sealed with `counter`: later ones are fresh."""
+        """Record that `sender` has answered our challenge, in the datagram numbered `counter`.
+
+        This starts its replay window: only datagrams with a higher counter are accepted from now
+        on.
+        """
         if (sender, boot_id) in self._peers and self._peers[sender, boot_id] is None:
             self._peers[sender, boot_id] = ReplayWindow(counter)
 
     def open(self, datagram: bytes) -> OpenedDatagram:
-        """Open `datagram`.
+        """Verify and decrypt `datagram`.
 
         Raises:
-            DatagramError: with the first reason found; nothing has changed.
+            DatagramError: a check has failed; the replay window is unchanged.
         """
         if not _HEADER.size + SEAL_TAG_BYTES < len(datagram) <= DATAGRAM_BYTES_MAX:
             raise DatagramError("malformed")
-        version, key_id, label, boot_id, counter, name_bytes = _HEADER.unpack_from(datagram)
+        version, key_id, label, boot_id, counter, name_length = _HEADER.unpack_from(datagram)
         if version != DATAGRAM_VERSION:
             raise DatagramError("version")
         if label != self._label:
             raise DatagramError("cluster")
         if (secret := self._keyring.secret(key_id)) is None:
             raise DatagramError("key")
-        header_bytes = _HEADER.size + name_bytes
-        if not 1 <= name_bytes <= NAME_BYTES_MAX or len(datagram) < header_bytes + SEAL_TAG_BYTES:
+
+        header_length = _HEADER.size + name_length
+        if not 1 <= name_length <= NAME_BYTES_MAX or len(datagram) < header_length + SEAL_TAG_BYTES:
             raise DatagramError("malformed")
-        header = datagram[:header_bytes]
+        header = datagram[:header_length]
+        # Unlike UTF-8, Latin-1 decodes any bytes. Valid names are ASCII.
         sender = header[_HEADER.size :].decode("latin-1")
         if (sender, boot_id) not in self._peers:
             raise DatagramError("unknown")
         window = self._peers[sender, boot_id]
         if window is not None and not window.is_fresh(counter):
             raise DatagramError("replay")
+
         cipher = self._ciphers(secret, key_id, sender, boot_id)
         try:
-            plain = cipher.decrypt(_NONCE.pack(0, counter), datagram[header_bytes:], header)
+            plain = cipher.decrypt(_NONCE.pack(0, counter), datagram[header_length:], header)
         except InvalidTag as error:
             raise DatagramError("seal") from error
+        # The window moves only now, so that a forged counter cannot affect it.
         if window is not None:
             window.accept(counter)
         return OpenedDatagram(NodeName(sender), BootId(boot_id), counter, window is not None, plain)
@@ -281,24 +304,24 @@ class FrameSealer:
         self._counter = 0
 
     def seal(self, plain: bytes) -> bytes:
-        """Return the frame for `plain`, which has at most `FRAME_PLAIN_BYTES_MAX` bytes."""
+        """Return the frame for a plaintext of at most `FRAME_PLAIN_BYTES_MAX` bytes."""
         assert len(plain) <= FRAME_PLAIN_BYTES_MAX
         assert self._counter < _COUNTER_MAX
-        length = _FRAME_LENGTH.pack(len(plain) + SEAL_TAG_BYTES)
-        sealed = self._cipher.encrypt(_NONCE.pack(0, self._counter), plain, length)
+        length_prefix = _FRAME_LENGTH.pack(len(plain) + SEAL_TAG_BYTES)
+        sealed = self._cipher.encrypt(_NONCE.pack(0, self._counter), plain, length_prefix)
         self._counter += 1
-        return length + sealed
+        return length_prefix + sealed
 
 
 class FrameOpener:
-    """Opens the frames of one direction of a stream, whatever pieces they arrive in."""
+    """Opens the frames of one direction of a stream, however the bytes are split into chunks."""
 
     def __init__(self, key: bytes) -> None:
         self._cipher = AESGCM(key)
         self._counter = 0
         self._buffer = bytearray()
         self._awaited_bytes = 0
-        """The size of the frame whose beginning is in the buffer, or of its header."""
+        """The full size of the partial frame in the buffer, or of its header if that is partial."""
 
     def receive(self, chunk: bytes) -> Iterator[bytes]:
         """Yield the plaintext of each frame that `chunk` completes.
@@ -308,7 +331,8 @@ class FrameOpener:
         Raises:
             SealError: a length is out of range or a frame is not authentic; close the stream.
         """
-        if self._buffer:  # Most chunks are whole frames, and need no buffer.
+        # Most chunks consist of whole frames, so only an incomplete frame is buffered.
+        if self._buffer:
             self._buffer += chunk
             if len(self._buffer) < self._awaited_bytes:
                 return
@@ -317,20 +341,20 @@ class FrameOpener:
         start = 0
         size = len(chunk)
         while start < size:
-            end = sealed_at = start + _FRAME_LENGTH.size
-            header = chunk[start:sealed_at]
-            if sealed_at <= size:
+            end = ciphertext_start = start + _FRAME_LENGTH.size
+            header = chunk[start:ciphertext_start]
+            if ciphertext_start <= size:
                 (length,) = _FRAME_LENGTH.unpack(header)
                 if not SEAL_TAG_BYTES <= length <= FRAME_SEALED_BYTES_MAX:
                     raise SealError("a frame's length is out of range")
                 end += length
-            if end > size:
+            if end > size:  # The header or the ciphertext is incomplete.
                 self._buffer += chunk[start:]
                 self._awaited_bytes = end - start
                 return
             nonce = _NONCE.pack(0, self._counter)
             try:
-                plain = self._cipher.decrypt(nonce, chunk[sealed_at:end], header)
+                plain = self._cipher.decrypt(nonce, chunk[ciphertext_start:end], header)
             except InvalidTag as error:
                 raise SealError("a frame failed authentication") from error
             self._counter += 1

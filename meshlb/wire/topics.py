@@ -1,8 +1,9 @@
-"""Topics: what members tell each other in addition to the messages of the protocol.
+"""Defines topics: the named, typed channels on which members broadcast to each other.
 
+A topic lets a feature send its own data without a new message type in the protocol.
 `Topic("fitness", WireReport)`, for example, names a kind of broadcast and the type of its payload.
 A payload is MessagePack, in which a named tuple or a dataclass is an array of its fields. A payload
-of another type is refused here, so handlers need not check types.
+of the wrong type is refused here, so handlers need not check types.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -29,22 +30,26 @@ def _getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 
 def _fields_of(value: Any) -> tuple[Any, ...]:
-    """Return the fields of a dataclass, which has to have more than one."""
+    """Return the fields of a dataclass as a tuple, for msgpack to pack.
+
+    The dataclass needs at least two fields, since `attrgetter` returns no tuple for a single name.
+    """
     return _getter(value.__class__)(value)
 
 
 _idle_packers: list[msgpack.Packer] = []
-"""Packers to reuse, at most one per thread: making one takes longer than packing most values."""
+"""A pool of packers, at most one per thread. Creating one takes longer than packing most values."""
 
 
 def pack(value: Any) -> bytes:
-    """Return the payload for any value."""
+    """Pack any value as MessagePack, with dataclasses as arrays of their fields."""
     try:
         packer = _idle_packers.pop()
     except IndexError:
         packer = msgpack.Packer(default=_fields_of)
     packed: bytes = packer.pack(value)
-    if len(packed) <= PAYLOAD_BYTES_MAX:  # Its buffer never shrinks.
+    # A packer's buffer never shrinks, so the packer is not reused after a large value.
+    if len(packed) <= PAYLOAD_BYTES_MAX:
         _idle_packers.append(packer)
     return packed
 
@@ -53,9 +58,10 @@ class PayloadCodec(Generic[T]):
     """Converts values of one type to payloads and back."""
 
     def __init__(self, form: type[T]) -> None:
-        """`form` is a plain type, a named tuple, `tuple[X, ...]`, `tuple[X, Y]` or `dict[K, V]`.
+        """Create the codec for a type.
 
-        `Any` accepts everything. A `Payload` is sent as it is, because the sender has packed it.
+        That is a plain type, a named tuple, `tuple[X, ...]`, `tuple[X, Y]` or `dict[K, V]`. `Any`
+        accepts everything. A `Payload` is sent as it is, because the sender has already packed it.
         """
         self._form = form
 
@@ -67,7 +73,7 @@ class PayloadCodec(Generic[T]):
         """Return the value in a payload.
 
         Raises:
-            ValueError: it has another type.
+            ValueError: the payload is malformed, or does not have this codec's type.
         """
         if self._form is Payload:
             return payload  # type: ignore[return-value]  # T is bytes
@@ -78,23 +84,27 @@ class PayloadCodec(Generic[T]):
 
     @cached_property
     def read(self) -> Callable[[Any], T]:
-        """Converts what MessagePack has read, with tuples for arrays, or raises `WireError`."""
-        forms = CodecGenerator(items_max=PAYLOAD_BYTES_MAX)
-        read: Callable[[Any], T] = forms.function(forms.any_reader(self._form))
+        """The function that validates and converts parsed MessagePack, or raises `WireError`.
+
+        It expects arrays to have been parsed as tuples.
+        """
+        generator = CodecGenerator(items_max=PAYLOAD_BYTES_MAX)
+        read: Callable[[Any], T] = generator.function(generator.any_reader(self._form))
         return read
 
 
 class Topic(PayloadCodec[T]):
-    """A subject about which members tell each other.
+    """A named kind of broadcast between members, with the type of its payload.
 
     Attributes:
         name: the name that identifies the topic on the wire.
-        in_lockdown: whether it is sent and handled while a stolen secret may let an attacker in.
-            Such a topic must neither reveal nor change a file or a credential.
+        in_lockdown: whether the topic is still sent and handled during a lockdown, the state in
+            which a stolen secret may let an attacker in. Such a topic must neither reveal nor
+            change a file or a credential.
     """
 
     def __init__(self, name: str, form: type[T], *, in_lockdown: bool = False) -> None:
-        """`form` is the type of the values that members send."""
+        """Define the topic `name`, whose payloads have the given type; see `PayloadCodec`."""
         super().__init__(form)
         self.name = TopicName(name)
         self.in_lockdown = in_lockdown

@@ -1,12 +1,17 @@
-"""The messages by which members agree on replicated values, and the records in them.
+"""Defines the messages by which members agree on replicated values, such as Redis keys.
 
-Owns the fields of each; `messages` gives them their numbers. Ballots, values and voters are named
-tuples, which are sent as they are. Must not know what a member does with a message.
+This module has the fields of these messages and of the records in them; `messages` assigns their
+type ids. It must not know what a member does with a message. Ballots, values and voters are named
+tuples, which msgpack sends as they are.
 
-Each key is agreed on separately, as in Paxos: a proposer sends `Prepare` and then `Accept` to the
-*voters* (acceptors), and reads with `Look`. An *attempt* is one such round, named by its ballot.
-Lists of voters are numbered, and a request's `voters` field has that number. A `store` field is the
-random id of a member's data on disk. A *change by a minority* is a write made without a quorum.
+Each key is agreed on separately, by CASPaxos. To write, a proposer sends `Prepare` and then
+`Accept` to the voters, which are the acceptors of Paxos. To read, it sends `Look`. Each round is
+identified by its ballot. If the cluster is configured to stay available, a member that is cut off
+from the majority still writes, without a quorum; this is called a minority write.
+
+Some field names recur. `request` is a number that the answer repeats. `voters`, in a request, is
+the version number of the sender's list of voters. `store` is the random id of a member's data on
+disk.
 
 Spec: protocol/messages.toml; protocol/spec/values.md.
 """
@@ -25,23 +30,27 @@ ValueKey = NewType("ValueKey", bytes)
 
 
 RequestNumber = NewType("RequestNumber", int)
-"""The number of a Prepare, an Accept or a Look, which its sender counts."""
+"""The number that the sender has given to a Prepare, an Accept or a Look."""
 
 
 class Ballot(NamedTuple):
-    """Orders the attempts to change a value: the greater one wins; no two proposers share one."""
+    """A Paxos ballot. The greater one wins, and no two proposers use the same one."""
 
     counter: int
     proposer: int
-    """The store of the proposer; see `Voter`. A member that has lost its disk uses no ballot
-    again."""
+    """The id of the proposer's store; see `Voter`.
+
+    A member that has lost its disk gets a new id, and so does not reuse a ballot.
+    """
     stamp: int = 0
-    """Not 0 for a change by a minority, which is based on the attempt that the other fields
-    identify."""
+    """A timestamp for a minority write, and otherwise 0.
+
+    In a minority write, the other fields are the ballot of the record that was overwritten.
+    """
 
 
 class Value(NamedTuple):
-    """The value of a key; `data` is whatever the commands have encoded."""
+    """The value of a key. `data` is opaque here; the commands that use the key encode it."""
 
     data: bytes
     expires_at_ms: int = 0
@@ -55,64 +64,82 @@ def is_past(expires_at_ms: int, wall_ms: float) -> bool:
 
 
 class Voter(NamedTuple):
-    """An acceptor: a member with its store. A member that has lost its disk is another acceptor."""
+    """A Paxos acceptor: a member together with the id of its data on disk.
+
+    A member that has lost its disk counts as a different acceptor.
+    """
 
     name: NodeName
     store: int
-    """63 random bits, generated with the store; the bit above them marks an outdated voter."""
+    """The id of the member's store: 63 random bits, generated when the store is created.
+
+    Bit 63 marks an outdated voter, which has been away, and must discard its records to vote again.
+    """
 
 
 class Progress(NamedTuple):
-    """The counters of a store, which show whether its disk has returned to an older state."""
+    """The counters of a voter's store, which reveal that its disk was restored to an older state.
+
+    Peers remember them. If they ever go backwards, the voter may have forgotten its promises.
+    """
 
     store: int
-    """See `Voter`; 0 if the sender says nothing of its progress."""
+    """The id of the store; see `Voter`. It is 0 if the sender reports no progress."""
     series: int
-    """A random number for this run of `changes`, which releases up to 0.3.1 do not keep; 0 if the
-    sender has not counted for the receiver."""
+    """A random id for the current count in `changes`; 0 if the sender has none for the receiver.
+
+    The count begins again under a new id if it was lost, since releases up to 0.3.1 do not keep it,
+    or if the member was renamed.
+    """
     changes: int
     """A count that grows after records have changed."""
     number: int
-    """The number of its list of voters."""
+    """The version number of the store's list of voters."""
     floor: int
-    """The greatest counter in a ballot of the records that it has removed."""
+    """The greatest ballot counter among the records that the store has removed."""
 
 
 NO_PROGRESS: Final = Progress(0, 0, 0, 0, 0)
 
 
 class KeyBallot(NamedTuple):
-    """The attempt in which the value of a key was accepted."""
+    """A key, with the ballot under which its value was accepted."""
 
     key: ValueKey
     accepted: Ballot
 
 
 class KeyRecord(NamedTuple):
-    """What an acceptor has accepted for a key."""
+    """The state that a voter has accepted for a key."""
 
     key: ValueKey
     accepted: Ballot
     value: Value | None
+    """The value; None if the key was deleted."""
     earlier: tuple[Ballot, ...]
+    """The ballots of the earlier writes that `value` builds on, as in Accept."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Asks an acceptor to reject attempts below `ballot`, and to tell what it has accepted."""
+    """Phase 1 of Paxos: asks a voter to reject lower ballots, and to report what it accepted."""
 
     request: int
     voters: int
-    """The number of the list of voters by which the sender counts the answers."""
+    """The version number of the list of voters in which the sender needs a majority."""
     key: ValueKey
     ballot: Ballot
     known: Ballot
-    """The answer has the value only if the acceptor has accepted another attempt than this one."""
+    """The ballot whose value the sender has. If the voter's is the same, it omits the value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Asks an acceptor to accept `value`, and to promise the next ballot to the same proposer."""
+    """Phase 2 of Paxos: asks a voter to accept `value`, which is None for a deletion.
+
+    The voter also promises the next ballot to the same proposer, whose next write then needs no
+    Prepare.
+    """
 
     request: int
     voters: int
@@ -120,12 +147,15 @@ class Accept:
     ballot: Ballot
     value: Value | None
     earlier: tuple[Ballot, ...]
-    """The attempts that `value` builds on; see `Record.earlier`."""
+    """The ballots of the earlier writes that `value` builds on; see `Record.earlier`.
+
+    They show a proposer whose answers were lost whether its write took effect.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """Asks what an acceptor has accepted; `known` is as in Prepare."""
+    """A read: asks a voter what it has accepted, without a promise. `known` is as in Prepare."""
 
     request: int
     voters: int
@@ -134,14 +164,13 @@ class Look:
 
 
 class Vote(enum.IntEnum):
-    """The answer of an acceptor to a request."""
+    """A voter's decision on a Prepare, an Accept or a Look."""
 
     DONE = 0
     OUTBID = 1
-    """It has promised a greater ballot, which is in the answer."""
+    """The voter has promised a greater ballot, which is in the answer."""
     OTHER_VOTERS = 2
-    """It knows a list of voters with another number, and has sent a VotersState before the
-    answer."""
+    """The voter has another version of the list of voters, and has just sent its VotersState."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,17 +184,20 @@ class RecordAnswer:
     value: Value | None
     earlier: tuple[Ballot, ...]
     leased_ms: int = 0
-    """In the answer to a Prepare: how long the member that made the attempt `accepted` may return
-    its value without asking. Until then, this promise is valid only together with one of that
-    member."""
+    """In the answer to a Prepare, the time left of the read lease of the key's last writer.
+
+    That is the proposer of `accepted`, which may answer reads without asking the voters for so
+    long. Until then, this promise is valid only together with a promise from that member.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Agreed:
-    """The answer to several requests at once, if it tells their sender nothing new.
+    """A short positive answer to several requests at once, whose sender knows all the details.
 
-    For an Accept: it was accepted. For a Look: the voter has accepted the ballot `known`, and has
-    promised none but this one or the next one of the same proposer.
+    For an Accept it means that the value was accepted. For a Look it means that the voter has
+    accepted the ballot `known`, and has promised only that ballot or the next one of the same
+    proposer.
     """
 
     requests: tuple[RequestNumber, ...]
@@ -173,46 +205,51 @@ class Agreed:
 
 @dataclass(frozen=True, slots=True)
 class VotersState:
-    """The list of voters that the sender knows, and the sender as an acceptor.
+    """The list of voters that the sender knows, and the sender's own state as a voter.
 
-    Sent on each new stream, and whenever a part of it changes.
+    It is sent on each new stream, and whenever a part of it changes.
     """
 
     number: int
-    """Counts the lists; 0 with no voters if the sender knows none."""
+    """The version number of the list. If the sender knows none, it is 0 and `voters` is empty."""
     origin: int
-    """63 random bits, generated with the first list and whenever a majority was lost permanently: a
-    voter that was away at that time has values that the others may not know."""
+    """The id of the cluster: 63 random bits, generated with the first list of voters.
+
+    It is generated again whenever a majority has been lost permanently, because a voter that was
+    away at that time has values that the others may not know.
+    """
     voters: tuple[Voter, ...]
     store: int
-    """The sender's own store; see `Voter`. 0 if the sender could not vote."""
+    """The id of the sender's own store; see `Voter`. It is 0 if the sender could not vote."""
     is_whole: bool
-    """Whether the sender has everything that was agreed on under earlier lists."""
+    """Whether the sender has caught up with everything that was agreed on under earlier lists."""
     has_majority: bool = False
     """Whether the sender is in the majority of these voters."""
     ancestors: tuple[int, ...] = ()
     """The origins of the lists that this one descends from, the latest first."""
     former: int = 0
-    """The store of a voter that this member was under another name; 0 if there is none."""
+    """If the sender has been renamed, the id of the store that it voted with before; else 0."""
     successor: int = 0
-    """The store with which the sender votes in place of `former` or of its restored store, with
-    its records; 0 if these are gone."""
+    """The new id of the sender's store, after a rename (`former`) or a restore of its disk.
+
+    The sender votes under this id with the records of the old store. It is 0 if these are gone.
+    """
     is_restored: bool = False
-    """Whether the sender has given up its vote because its disk had gone back in time."""
+    """Whether the sender has given up its vote because its disk was restored to an older state."""
     progress: Progress = NO_PROGRESS
     """The present progress of the sender's store."""
     flushed: Progress = NO_PROGRESS
-    """As much of that progress as survives a power cut; the receiver remembers it."""
+    """The part of that progress which survives a power cut. The receiver remembers it."""
     remembered: tuple[Progress, ...] = ()
-    """What the sender remembers of the stores that the receiver has had."""
+    """The `flushed` progress that the sender remembers for each store that the receiver has had."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordsPull:
-    """Asks a voter for the records of a range of keys that are newer than those of the sender.
+    """Asks a voter for those records in a range of keys that are newer than the sender's.
 
-    The range begins after `after`, or with the first key; it ends with `upto`, or with the last
-    key.
+    The range begins after `after`, or with the first key if that is None. It ends with `upto`, or
+    with the last key if that is None.
     """
 
     request: int
@@ -220,14 +257,14 @@ class RecordsPull:
     after: ValueKey | None
     upto: ValueKey | None
     known: tuple[KeyBallot, ...]
-    """Everything that the sender has in this range, unless `packed` has that."""
+    """The keys and ballots that the sender has in this range, unless they are in `packed`."""
     packed: tuple[PackedBallot, ...] = ()
-    """The same in a form that needs no decoding; only with the feature PACKED_BALLOTS."""
+    """The same as `known`, in a form that needs no decoding; needs the feature PACKED_BALLOTS."""
 
 
 @dataclass(frozen=True, slots=True)
 class Records:
-    """The changes of a minority (`request` is 0), or the answer to a RecordsPull."""
+    """The answer to a RecordsPull, or, if `request` is 0, an announcement of minority writes."""
 
     request: int
     upto: ValueKey | None
@@ -237,7 +274,10 @@ class Records:
 
 @dataclass(frozen=True, slots=True)
 class DeletionsCheck:
-    """Asks a voter which of these deletions it knows as the latest change of the key."""
+    """Asks a voter which of these deletions it knows as the latest change of their keys.
+
+    A deletion is kept as a tombstone until all voters know it; see Forget.
+    """
 
     request: int
     voters: int
@@ -254,7 +294,7 @@ class DeletionsKnown:
 
 @dataclass(frozen=True, slots=True)
 class Forget:
-    """All voters know these deletions, so none has to remember them any longer."""
+    """Tells a voter that all voters know these deletions, so that it can drop their tombstones."""
 
     voters: int
     deletions: tuple[KeyBallot, ...]
@@ -262,7 +302,10 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class LeaseAsk:
-    """Asks a voter for a lease on the values that the sender wrote last."""
+    """Asks a voter for a read lease on the values that the sender was the last to write.
+
+    With leases from a majority, the sender can answer reads of these values locally.
+    """
 
     request: int
     voters: int
@@ -270,21 +313,21 @@ class LeaseAsk:
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """Grants what a LeaseAsk asks for; the lease begins when that request was sent."""
+    """Grants the lease of a LeaseAsk. The lease counts from the time when that request was sent."""
 
     request: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseEnd:
-    """Ends the sender's lease for `key`, because another member is about to write it."""
+    """Revokes the lease that the sender has granted for `key`, which another member will write."""
 
     key: ValueKey
 
 
 @dataclass(frozen=True, slots=True)
 class ValuesPart:
-    """A part of one of these messages that does not fit into a frame; parts are sent in order."""
+    """A fragment of a message whose value is too large for a frame. Fragments are sent in order."""
 
     data: bytes
     is_last: bool
@@ -292,30 +335,30 @@ class ValuesPart:
 
 @dataclass(frozen=True, slots=True)
 class Abstention:
-    """Says that the sender stops voting on changes, as when its disk is full, or votes again."""
+    """Announces that the sender stops voting, for example because its disk is full, or resumes."""
 
     abstains: bool
     takes_records: bool
-    """Whether the sender still stores the changes of a minority."""
+    """Whether the sender still stores the minority writes of other members."""
 
 
 @dataclass(frozen=True, slots=True)
 class DelegateAsk:
-    """Asks a voter to read or to replace a value for the sender, which abstains."""
+    """Asks a voter to read or to replace a value on behalf of the sender, which abstains."""
 
     request: int
     key: ValueKey
     sent_at_ms: int
-    """The time by the cluster's clock."""
+    """The time on the cluster's clock, by which the voter refuses a request that is too old."""
     since: Ballot | None
-    """The version to replace with `value`; None for a read."""
+    """For a compare-and-swap, the version that `value` should replace; None for a read."""
     has_value: bool
-    """Whether that version had a value, which may have expired since."""
+    """Whether the key had a value in that version, although it may have expired by now."""
     value: Value | None
 
 
 class DelegateResult(enum.IntEnum):
-    """What has become of a DelegateAsk."""
+    """The outcome of a DelegateAsk."""
 
     DONE = 0
     CHANGED = 1
@@ -323,6 +366,7 @@ class DelegateResult(enum.IntEnum):
     REFUSED = 2
     """Nothing was changed, for another reason."""
     UNKNOWN = 3
+    """The value may or may not have been changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,13 +376,13 @@ class DelegateAnswer:
     request: int
     result: DelegateResult
     version: Ballot | None
-    """The version after the request; None if the value was changed right afterwards."""
+    """The key's version after the request; None if the value was changed again right afterwards."""
     value: Value | None
     """The value that a read has found."""
     is_alone: bool
     """Whether the sender has answered without a majority."""
     size_bytes: int
-    """The size of all values and their keys at the sender."""
+    """The total size of all values and their keys at the sender."""
 
 
 AbstentionMessage = Abstention | DelegateAsk | DelegateAnswer

@@ -1,8 +1,8 @@
-"""The versions and features of the protocol, and what two or more nodes have in common.
+"""Defines the versions and features of the protocol, and negotiates what nodes have in common.
 
-During a rolling upgrade, a node must send only what its peer understands. So they use a *dialect*:
-their highest common version, and the optional features that both have. `SettingOverride`, for
-example, is sent only to a peer with `Feature.SETTINGS`.
+During a rolling upgrade, a node must send only what its peer understands. So the two use a common
+`Dialect`: their highest common version, and the optional features that both have.
+`SettingOverride`, for example, is sent only to a peer with `Feature.SETTINGS`.
 
 Spec: protocol/spec/messages.md, "Versions and features".
 """
@@ -19,25 +19,25 @@ from meshlb.wire.values import AbstentionMessage, ValuesMessage
 
 VERSION_MIN: Final = 2
 VERSION_MAX: Final = 2
-"""The versions of the protocol that this program speaks. Every release speaks version 2."""
+"""The range of protocol versions that this program speaks. Every release speaks version 2."""
 
 
 class Feature(enum.IntFlag):
-    """What a node may have or lack, whatever its version. Unknown bits are ignored."""
+    """The optional capabilities of a node, independent of its version. Unknown bits are ignored."""
 
     BROADCAST = 1
     COPIES = 2
-    """Every node has and announces these two, because releases up to 0.2.0.dev0 ask for them."""
+    """Every node announces BROADCAST and COPIES, because releases up to 0.2.0.dev0 ask for them."""
     VALUES = 4
-    """Members agree on replicated values."""
+    """This member takes part in the consensus on replicated values."""
     ABSTENTION = 8388608
-    """This member goes on without voters that abstain, and reads and changes values for them."""
+    """This member can do without voters that stop voting, and reads and writes values for them."""
     DIVIDED = 8
-    """A key of Redis clients may have its elements in several values."""
+    """This member supports Redis keys whose elements are spread over several replicated values."""
     FILES = 16
-    """A configuration on which members agree may include the files to which it refers."""
+    """This member accepts a pushed configuration that includes the files to which it refers."""
     WITNESS = 32
-    """This member votes, but keeps no pins and serves no clients. A common dialect never has it."""
+    """This member votes, but keeps no pins and serves no clients. No `Dialect` has this bit."""
     REBALANCE = 64
     """This member reports its WebSockets, and closes some of them on request."""
     REBALANCE_KINDS = 2048
@@ -55,35 +55,44 @@ class Feature(enum.IntFlag):
     UPGRADES = 268435456
     """This member upgrades itself on request, and reports what a push would change."""
     TOTALS = 32768
-    """This member accepts the totals of rate limits, from any number of members."""
+    """This member merges peers' total counts for rate limits, from any number of members."""
     VOUCHING = 1048576
-    """This member ends the overrides that nobody refreshes, and reports those it refuses."""
+    """This member expires operators' overrides that nobody refreshes, and reports refused ones."""
     FITNESS = 2097152
-    """This member reports its fitness, and leaves duties to fitter members."""
+    """This member reports its own health, and leaves duties such as DNS to healthier members."""
     RESIGNING = 4194304
-    """This member agrees on pins without a member that has resigned."""
+    """This member can agree on pins without a member that has given up its share of the keys."""
     COOKIE_KEYS = 67108864
-    """This member opens the cookies of replaced secrets, and reports the secrets in its file."""
+    """This member decrypts cookies of replaced secrets, and reports its configured secrets."""
     ROTATION = 16777216
     """This member follows the rotations of admin tokens, the Redis password and the CA."""
     ROOMS = 1073741824
-    """This member reports its connections with a shared key on request."""
+    """This member reports its connections in rooms (sessions that clients share) on request."""
     PACKED_BALLOTS = 2147483648
     """This member answers a RecordsPull whose ballots are packed."""
     ROOM_NAMES = 536870912
-    """This member can give equal names under a pool's shared rules one key."""
+    """This member can map a room's name to one session key, whichever rule of a pool finds it."""
     SITES = 4294967296
-    """This member takes part when a site keeps its floating addresses without a majority."""
+    """This member helps the members of one network keep their floating IPs without a majority."""
     TIES = 8589934592
-    """This member is a witness, or stands aside if it misses members that others still reach."""
+    """This member can resolve a partial partition, or is a witness.
+
+    If it cannot reach members that others still reach, it may stand aside: it then acts as a
+    minority.
+    """
     ADDRESS_USE = 274877906944
-    """This member asks its neighbours about new floating addresses on request."""
+    """This member checks on request whether another machine already uses a new floating IP."""
 
 
 TERM_SHIFT: Final = 48
+"""The position of `Member.term` in the `features` of a MemberUpdate: it has the highest 16 bits.
+
+That counter changes when a member gives up its share of the session keys or takes it back. Releases
+up to 0.4.1 pass these bits on, whereas they would drop a new field.
+"""
+
 TERMS: Final = 1 << 16
-"""The highest 16 bits of the features in a MemberUpdate are `Member.term`. Releases up to 0.4.1
-pass these bits on, whereas they would drop a new field."""
+"""The modulus at which `Member.term` wraps around."""
 
 ALL_FEATURES: Final = (
     Feature.BROADCAST
@@ -114,24 +123,25 @@ ALL_FEATURES: Final = (
     | Feature.ADDRESS_USE
 )
 NO_FEATURES: Final = Feature(0)
+"""The empty set of features."""
 
 FEATURE_OF: Final = {
     **dict.fromkeys(typing.get_args(ValuesMessage), Feature.VALUES),
     **dict.fromkeys(typing.get_args(AbstentionMessage), Feature.ABSTENTION),
     SettingOverride: Feature.SETTINGS,
 }
-"""The feature to which a message belongs; all others belong to the version."""
+"""The feature that each optional message needs. Other messages need no feature."""
 
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """A version and the features that all nodes concerned have, and so what they may send."""
+    """The version and the features that a group of nodes has in common, and so may use."""
 
     version: int
     features: Feature = NO_FEATURES
 
     def has(self, feature: Feature) -> bool:
-        """Return whether all nodes concerned have `feature`."""
+        """Return whether all nodes of the group have `feature`."""
         return feature in self.features
 
     @property
@@ -143,7 +153,9 @@ class Dialect:
 @cache
 def _kinds(features: Feature) -> frozenset[type]:
     return frozenset(
-        kind for kind in TYPE_IDS.values() if FEATURE_OF.get(kind, NO_FEATURES) in features
+        message_class
+        for message_class in TYPE_IDS.values()
+        if FEATURE_OF.get(message_class, NO_FEATURES) in features
     )
 
 
@@ -168,7 +180,8 @@ class Versions:
 
     @classmethod
     def from_update(cls, update: MemberUpdate) -> "Versions":
-        """Return the versions of the member that a report is about."""
+        """Return the versions and features of the member that `update` is about."""
+        # The highest bits are not features; see `TERM_SHIFT`.
         features = Feature(update.features % (1 << TERM_SHIFT))
         return cls(update.version_min, update.version_max, features)
 
@@ -181,22 +194,28 @@ WITNESS: Final = Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES | Feature.WITNE
 
 
 def announced_by(*, is_witness: bool, is_strict: bool) -> Versions:
-    """Return the versions and features that a member of this release announces."""
+    """Return the versions and features that a member of this release announces.
+
+    Args:
+        is_strict: whether the member has `mode = "strict"`, which puts consistency before
+            availability.
+    """
     if is_witness:
         return WITNESS
     if is_strict:
         return OURS
-    # Release 0.7.0 stands aside in any mode, but only while all members have TIES.
+    # Only a strict member announces TIES. A member of release 0.7.0 would otherwise stand aside in
+    # any mode, which it does only while all members have TIES.
     return Versions(VERSION_MIN, VERSION_MAX, ALL_FEATURES & ~Feature.TIES)
 
 
 def common_of(members: Iterable[Versions]) -> Dialect | None:
-    """Return the dialect of all `members`, at least one; None if they have no version in common."""
-    spoken = list(members)
-    version = min(versions.highest for versions in spoken)
-    if version < max(versions.lowest for versions in spoken):
+    """Return the dialect of one or more `members`; None if they have no version in common."""
+    all_versions = list(members)
+    version = min(versions.highest for versions in all_versions)
+    if version < max(versions.lowest for versions in all_versions):
         return None
     features = ALL_FEATURES
-    for versions in spoken:
+    for versions in all_versions:
         features &= versions.features
     return Dialect(version, features)
