@@ -11,6 +11,7 @@ class AdminRole(StrEnum):
 
     READ = auto()
     STEER = auto()
+    """May also change where traffic goes, for example by draining a backend."""
     EVERYTHING = auto()
 
     def includes(self, other: "AdminRole") -> bool:
@@ -21,10 +22,11 @@ class AdminRole(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AdminToken:
-    """A token as it was read from its file; that of `admin.token_file` has no name."""
+    """A token of the admin API, as it was read from its file."""
 
     name: str
+    """The name in `admin.tokens`. The token in `admin.token_file` has no name."""
     role: AdminRole
     secret: str = field(repr=False)
     is_digest: bool = False
-    """True for a token that is being replaced: `secret` is then its SHA-256 in hexadecimal."""
+    """Whether `secret` is only the token's SHA-256 in hex, as for a token being replaced."""

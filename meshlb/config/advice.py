@@ -35,18 +35,22 @@ from meshlb.core.protocols.tls.certificate_patterns import (
 from meshlb.model import Address, PoolName, UnixAddress
 
 _THIS_MACHINE: Final = {"0.0.0.0": ("127.0.0.1", "localhost"), "::": ("::1", "localhost")}
-"""Addresses of this machine, by the wildcard that a listener is bound to."""
+"""For each wildcard address, the loopback hosts that reach a socket which is bound to it."""
 
 
 def warnings(settings: Settings) -> Iterator[str]:
-    """Yield a line for each setting that has less effect, or a worse one, than it seems."""
-    origins, unmatched, empty = settings.inclusion
-    yield from (f'include: "{pattern}" matches no file' for pattern in unmatched)
-    yield from (f"include: {name} has no routes or pools" for name in empty)
-    yield from (with_file(line, origins) for line in _of_merged_files(settings))
+    """Yield a warning for each setting that has less effect, or a worse one, than it seems.
+
+    A warning about a route or pool of an included file begins with the name of that file.
+    """
+    origins, unmatched_patterns, empty_files = settings.inclusion
+    yield from (f'include: "{pattern}" matches no file' for pattern in unmatched_patterns)
+    yield from (f"include: {name} has no routes or pools" for name in empty_files)
+    yield from (with_file(warning, origins) for warning in _of_merged_files(settings))
 
 
 def _of_merged_files(settings: Settings) -> Iterator[str]:
+    """Yield the warnings, with option paths as they are after included files were merged in."""
     if settings.cluster is not None:
         yield from _other_families(settings.cluster)
     yield from _no_stickiness(settings)
@@ -74,24 +78,28 @@ def _of_merged_files(settings: Settings) -> Iterator[str]:
 
 
 def _impossible_certificates(settings: Settings) -> Iterator[str]:
-    options = {"certificate": expected_of_pattern, "certificate_regex": expected_of_expression}
+    """Find route conditions on the client certificate that probably match no certificate."""
+    # Each function returns the notation that the value should have, if it does not have it.
+    checkers = {"certificate": expected_of_pattern, "certificate_regex": expected_of_expression}
     conditions = (
-        (f"listener[{index}].routes[{number}]", each)
-        for index, listener in enumerate(settings.listeners)
-        for number, route in enumerate(listener.routes)
-        for each in (route, *route.unless, *route.also)
+        (f"listener[{listener_index}].routes[{route_index}]", condition)
+        for listener_index, listener in enumerate(settings.listeners)
+        for route_index, route in enumerate(listener.routes)
+        for condition in (route, *route.unless, *route.also)
     )
-    for option_path, each in conditions:
-        for option, expected_of in options.items():
-            for name, value in getattr(each, option):
-                if expected := expected_of(name, value):
-                    found = f"{option}.{name} = '{value}'"
+    for option_path, condition in conditions:
+        for option, expected_notation_of in checkers.items():
+            for name, value in getattr(condition, option):
+                if expected := expected_notation_of(name, value):
+                    setting = f"{option}.{name} = '{value}'"
                     yield (
-                        f"{option_path}: {found} probably matches no certificate; write {expected}"
+                        f"{option_path}: {setting} probably matches no certificate;"
+                        f" write {expected}"
                     )
 
 
 def _foreign_log_destinations(settings: Settings) -> Iterator[str]:
+    """Find `access_log` values such as "console", which probably are not meant as a file."""
     for option_path, table in settings.logging_tables.items():
         if looks_foreign(table.access_log):
             yield (
@@ -105,8 +113,8 @@ def _foreign_log_destinations(settings: Settings) -> Iterator[str]:
 def _other_families(cluster: ClusterSettings) -> Iterator[str]:
     """Find addresses of another IP family than `bind`: datagrams do not pass between the two."""
     is_ipv6 = ":" in cluster.bind.host
-    named = [(f"join[{index}]", seed) for index, seed in enumerate(cluster.join)]
-    for option_path, address in (("advertise", cluster.advertise), *named):
+    seeds = [(f"join[{index}]", seed) for index, seed in enumerate(cluster.join)]
+    for option_path, address in (("advertise", cluster.advertise), *seeds):
         if isinstance(address, Address) and (":" in address.host) != is_ipv6:
             yield (
                 f'cluster.{option_path} = "{address}": '
@@ -116,20 +124,22 @@ def _other_families(cluster: ClusterSettings) -> Iterator[str]:
 
 
 def _forbidden_tls_1_2(settings: Settings) -> Iterator[str]:
-    for owners, tables in (("listeners", settings.listeners), ("pools", settings.pools.values())):
-        if any(each.tls is not None and each.tls.min_version == "1.2" for each in tables):
+    """Find `min_version = "1.2"` where the machine's OpenSSL policy forbids TLS 1.2."""
+    for section, tables in (("listeners", settings.listeners), ("pools", settings.pools.values())):
+        if any(table.tls is not None and table.tls.min_version == "1.2" for table in tables):
             from meshlb.config.certificates.tls_policy import TLS_VERSIONS, allowed_params
 
-            if TLS_VERSIONS["1.2"] not in allowed_params(is_server=owners == "listeners").versions:
+            if TLS_VERSIONS["1.2"] not in allowed_params(is_server=section == "listeners").versions:
                 yield (
-                    f"tls.min_version: this machine's policy leaves {owners} only TLS 1.3; change"
+                    f"tls.min_version: this machine's policy leaves {section} only TLS 1.3; change"
                     ' openssl.cnf, or set "1.3"'
                 )
 
 
 def _lowered_security_level(settings: Settings) -> Iterator[str]:
-    ports = (*settings.listeners, settings.admin, settings.redis_clients)
-    if any(each is not None and each.tls is not None for each in ports):
+    """Warn if the node serves TLS while the machine's OpenSSL policy accepts weak keys."""
+    servers = (*settings.listeners, settings.admin, settings.redis_clients)
+    if any(server is not None and server.tls is not None for server in servers):
         from meshlb.config.certificates.tls_policy import SAFE_SECURITY_LEVEL, security_level
 
         if (level := security_level()) < SAFE_SECURITY_LEVEL:
@@ -141,26 +151,31 @@ def _lowered_security_level(settings: Settings) -> Iterator[str]:
 
 
 def _no_stickiness(settings: Settings) -> Iterator[str]:
-    by_http: set[PoolName] = set()
-    by_bytes: set[PoolName] = set()
+    """Find sticky rules that their listener cannot use, or that an earlier rule defeats."""
+    http_pools: set[PoolName] = set()
+    non_http_pools: set[PoolName] = set()
     for index, listener in enumerate(settings.listeners):
         if listener.protocol == "http":
-            by_http.update(listener.pools)
+            http_pools.update(listener.pools)
             continue
+        # This listener does not parse HTTP, so it can identify a client only by its address or its
+        # certificate.
         for name in listener.pools:
-            by_bytes.add(name)
+            non_http_pools.add(name)
             rules = settings.pools[name].sticky
-            working = {KeyCarrier.ADDRESS}
+            usable_carriers = {KeyCarrier.ADDRESS}
             if listener.tls is not None:
-                working.add(KeyCarrier.CERTIFICATE)
-            if rules and working.isdisjoint(rule.kind.carrier for rule in rules):
+                usable_carriers.add(KeyCarrier.CERTIFICATE)
+            if rules and usable_carriers.isdisjoint(rule.kind.carrier for rule in rules):
                 yield (
                     f'listener[{index}]: pool.{name} has no rule `by = "source-ip"`, the only kind '
                     f'that works with `protocol = "{listener.protocol}"`, so the clients of this '
                     "listener are not pinned"
                 )
+
     for name, pool in settings.pools.items():
-        if name not in by_http - by_bytes:
+        # The order of the rules is checked in pools that only HTTP listeners use.
+        if name not in http_pools - non_http_pools:
             continue
         for index, rule in enumerate(pool.sticky[:-1]):
             if rule.kind.is_always_found:
@@ -169,14 +184,17 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
                     "matches every client by its address; put that rule last"
                 )
                 break
+            # `names_page`: the key is what is requested, such as the path. Every request has one.
             if rule.kind.names_page and rule.regex is None and rule.learn is None:
                 yield (
                     f"pool.{name}.sticky[{index + 1}]: is never used, because sticky[{index}] "
                     "matches every path; give that rule a `regex`, or put it last"
                 )
                 break
-            is_personal = rule.kind.is_personal and not rule.shared
-            if is_personal and any(r.shared for r in pool.sticky[index:]):
+            # A `shared` key, such as a chat room's id, is meant to bring many clients to one
+            # backend. A rule with a key for each user prevents that if it matches first.
+            is_per_user = rule.kind.is_personal and not rule.shared
+            if is_per_user and any(later.shared for later in pool.sticky[index:]):
                 yield (
                     f"pool.{name}.sticky[{index}]: keeps each client at its own backend, so those "
                     "of a `shared` key do not meet; put the `shared` rule first"
@@ -185,32 +203,44 @@ def _no_stickiness(settings: Settings) -> Iterator[str]:
 
 def _keys_that_clients_lack(settings: Settings) -> Iterator[str]:
     """Find sticky rules for a header that meshlb only adds after the rules have been applied."""
-    added: dict[tuple[PoolName, str], str] = {}
+    # Maps (pool, header name in lower case) to the option that adds this header.
+    added_headers: dict[tuple[PoolName, str], str] = {}
     for listener in settings.listeners:
         tables: list[ListenerSettings | RouteSettings] = [listener, *listener.routes]
         for table in tables:
-            fields = {name: "set_request" for name, _ in table.headers.set_request}
+            option_by_header = {name: "set_request" for name, _ in table.headers.set_request}
             if isinstance(table, RouteSettings) and table.auth is not None:
-                fields |= {name: "auth.fields" for name, _ in table.auth.granted}
+                option_by_header |= {name: "auth.fields" for name, _ in table.auth.granted}
             for pool in table.pools:
-                added |= {(pool, name.lower()): option for name, option in fields.items()}
+                added_headers |= {
+                    (pool, name.lower()): option for name, option in option_by_header.items()
+                }
+
     for name, pool_settings in settings.pools.items():
         for index, rule in enumerate(pool_settings.sticky):
-            field = rule.key_name.lower()
-            is_set = rule.kind.carrier is KeyCarrier.FIELD and (name, field) in added
-            if is_set and field != "host":  # Every client sends that one.
+            header = rule.key_name.lower()
+            reads_added_header = (
+                rule.kind.carrier is KeyCarrier.FIELD and (name, header) in added_headers
+            )
+            if reads_added_header and header != "host":  # Every client sends a Host header itself.
                 yield (
                     f"pool.{name}.sticky[{index}]: reads {rule.name} as the client has sent it, not"
-                    f" the value from `{added[name, field]}`; stick by something that clients send"
+                    f" the value from `{added_headers[name, header]}`;"
+                    " stick by something that clients send"
                 )
 
 
 def _splits_before_login(settings: Settings) -> Iterator[str]:
-    """Find splits in which a browser has no session until the application gives it a cookie."""
+    """Find splits that cannot keep a browser in one pool before the application's cookie is set.
+
+    A split divides new sessions between pools, such as a stable and a canary version.
+    """
     for split in settings.splits.values():
         pools = [settings.pools[name] for name in split.pools if name in settings.pools]
         kinds = [rule.kind for pool in pools for rule in pool.sticky]
         has_app_cookie = any(kind.carrier is KeyCarrier.COOKIE for kind in kinds)
+        # `is_text`: the key is chosen by the client or the application, unlike a source address or
+        # meshlb's own cookie, which work from the first request on.
         if len(pools) > 1 and has_app_cookie and all(kind.is_text for kind in kinds):
             yield (
                 f"split {split.name}: until the application sets its cookie, a page and its assets"
@@ -219,8 +249,12 @@ def _splits_before_login(settings: Settings) -> Iterator[str]:
 
 
 def _partners_without_old_proxy(settings: Settings) -> Iterator[str]:
+    """Find pools that lack `old_proxy`, although a pool that shares their sessions has it.
+
+    That option keeps each client at the backend that it had behind the previous proxy.
+    """
     for name, group in settings.session_groups.items():
-        partner = next((each for each in group if settings.pools[each].old_proxy), None)
+        partner = next((other for other in group if settings.pools[other].old_proxy), None)
         if partner is not None and settings.pools[name].old_proxy is None:
             yield (
                 f"pool.{name}: shares its sessions with pool.{partner}, but has no `old_proxy`, so"
@@ -229,8 +263,12 @@ def _partners_without_old_proxy(settings: Settings) -> Iterator[str]:
 
 
 def silent_probes(settings: Settings) -> Iterator[str]:
-    """Yield a line for each pool whose probes miss faults of UDP. Some allow no others."""
+    """Yield a warning for each pool whose health check can miss the failure of a UDP backend.
+
+    Some UDP services allow no better check.
+    """
     for name, pool in settings.pools.items():
+        # With neither a path nor steps, the probe expects no reply.
         if pool.health.protocol == "udp" and pool.health.path is None and not pool.health.steps:
             yield (
                 f"pool.{name}.health: a silent UDP probe cannot see a backend that hangs, and sees"
@@ -245,39 +283,57 @@ def silent_probes(settings: Settings) -> Iterator[str]:
 
 
 def dropped_cookie_prefixes(before: Settings, after: Settings) -> Iterator[str]:
-    """Yield a warning for each pool that stops removing a prefix which it has set until now."""
+    """Yield a warning for each pool that stops removing a cookie prefix which it has set so far.
+
+    With `old_proxy.part = "prefix"`, clients hold cookies of the form `SERVER~id`, as HAProxy sets
+    them, and the backends must get only the id.
+    """
     for name, pool in before.pools.items():
-        old = pool.old_proxy
-        if old and old.part == "prefix" and old.set_cookie and name in after.pools:
-            new = after.pools[name].old_proxy
-            if new is None or (new.cookie, new.part) != (old.cookie, old.part):
+        proxy_before = pool.old_proxy
+        if (
+            proxy_before
+            and proxy_before.part == "prefix"
+            and proxy_before.set_cookie
+            and name in after.pools
+        ):
+            proxy_after = after.pools[name].old_proxy
+            prefixed_cookie = (proxy_before.cookie, proxy_before.part)
+            if proxy_after is None or (proxy_after.cookie, proxy_after.part) != prefixed_cookie:
                 yield (
-                    f"pool.{name}: users will be logged out, because their cookie {old.cookie} has"
-                    " a prefix that is no longer removed; put `old_proxy` back with"
-                    " `set_cookie = false`, and keep it until their sessions have ended"
+                    f"pool.{name}: users will be logged out, because their cookie"
+                    f" {proxy_before.cookie} has a prefix that is no longer removed; put"
+                    " `old_proxy` back with `set_cookie = false`, and keep it until their sessions"
+                    " have ended"
                 )
 
 
 def _unmatched_zones(settings: Settings) -> Iterator[str]:
-    """Find zones of backends that make no difference to this node."""
-    own = settings.node.zone
-    zones = {each.zone for pool in settings.pools.values() for each in pool.backends} - {None}
-    if zones and own not in zones:
-        named = ", ".join(sorted(filter(None, zones)))
+    """Warn if backends have zones, but none of them is in this node's zone."""
+    node_zone = settings.node.zone
+    zones = {backend.zone for pool in settings.pools.values() for backend in pool.backends} - {None}
+    if zones and node_zone not in zones:
+        zone_list = ", ".join(sorted(filter(None, zones)))
         yield (
-            f"node.zone: is not set, so new sessions ignore the backends' zones ({named})"
-            if own is None
-            else f'node.zone = "{own}": no backend is in this zone; their zones are {named}'
+            f"node.zone: is not set, so new sessions ignore the backends' zones ({zone_list})"
+            if node_zone is None
+            else f'node.zone = "{node_zone}": no backend is in this zone;'
+            f" their zones are {zone_list}"
         )
 
 
 def _local_sockets(settings: Settings) -> Iterator[str]:
-    """Find Unix sockets that may belong to another application instance on each node."""
-    own = settings.node.own_file
-    own_text = "" if own is None else own.read_text(errors="replace")
+    """Find sticky backends at a Unix socket, which may be a different server on each node.
+
+    A socket that the node's `own_file` mentions was chosen for this machine, and is accepted.
+    """
+    own_file = settings.node.own_file
+    own_file_text = "" if own_file is None else own_file.read_text(errors="replace")
     for name, pool in settings.pools.items() if settings.cluster is not None else ():
         for index, backend in enumerate(pool.backends if pool.sticky else ()):
-            if isinstance(backend.address, UnixAddress) and str(backend.address) not in own_text:
+            if (
+                isinstance(backend.address, UnixAddress)
+                and str(backend.address) not in own_file_text
+            ):
                 yield (
                     f'pool.{name}.backend[{index}].address = "{backend.address}": is local to '
                     f"this machine, but sessions of {backend.name} arrive at all nodes; give it a "
@@ -286,15 +342,17 @@ def _local_sockets(settings: Settings) -> Iterator[str]:
 
 
 def _listener_as_backend(settings: Settings) -> Iterator[str]:
-    for number, listener in enumerate(settings.listeners):
+    """Find backends whose address is that of a listener which sends requests to them."""
+    for listener_index, listener in enumerate(settings.listeners):
         bind = listener.bind
-        here = (bind.host, *_THIS_MACHINE.get(bind.host, ()))
+        hosts_of_bind = (bind.host, *_THIS_MACHINE.get(bind.host, ()))
         for name in listener.pools:
-            for index, backend in enumerate(settings.pools[name].backends):
-                if backend.address.port == bind.port and backend.address.host in here:
+            for backend_index, backend in enumerate(settings.pools[name].backends):
+                if backend.address.port == bind.port and backend.address.host in hosts_of_bind:
                     yield (
-                        f'pool.{name}.backend[{index}].address = "{backend.address}": is '
-                        f"listener[{number}] itself, so requests loop until resources run out"
+                        f'pool.{name}.backend[{backend_index}].address = "{backend.address}": is '
+                        f"listener[{listener_index}] itself, so requests loop until "
+                        "resources run out"
                     )
 
 
@@ -303,10 +361,10 @@ def _admin_as_backend(settings: Settings) -> Iterator[str]:
     bind = settings.admin.bind
     if not isinstance(bind, Address) or settings.admin.token_file is not None:
         return
-    here = (bind.host, *_THIS_MACHINE.get(bind.host, ()))
+    hosts_of_bind = (bind.host, *_THIS_MACHINE.get(bind.host, ()))
     for name, pool in settings.pools.items():
         for index, backend in enumerate(pool.backends):
-            if backend.address.port == bind.port and backend.address.host in here:
+            if backend.address.port == bind.port and backend.address.host in hosts_of_bind:
                 yield (
                     f'pool.{name}.backend[{index}].address = "{backend.address}": is the admin '
                     "API, so every client of this pool can read all of it; use a route with "
@@ -315,56 +373,62 @@ def _admin_as_backend(settings: Settings) -> Iterator[str]:
 
 
 def _open_proxies(settings: Settings) -> Iterator[str]:
-    for index, listener in enumerate(settings.listeners):
+    """Find forward proxies through which any client may reach any host."""
+    for listener_index, listener in enumerate(settings.listeners):
         if listener.from_ or ip_address(listener.bind.host).is_loopback:
             continue
-        for_anybody = {} if listener.users_file else {"allow": listener.allow}
-        for number, rule in enumerate(listener.access):
-            is_narrow = rule.from_ or rule.users or rule.host_regex or rule.url_regex or rule.also
-            if not is_narrow and (rule.anonymous or listener.users_file is None):
-                for_anybody[f"access[{number}].allow"] = rule.allow
-        for option, entries in for_anybody.items():
-            if any(entry.name == ANY for entry in entries):
+        # The lists of destinations that are open to every client, by their option.
+        public_allow_lists = {} if listener.users_file else {"allow": listener.allow}
+        for rule_index, rule in enumerate(listener.access):
+            has_conditions = (
+                rule.from_ or rule.users or rule.host_regex or rule.url_regex or rule.also
+            )
+            if not has_conditions and (rule.anonymous or listener.users_file is None):
+                public_allow_lists[f"access[{rule_index}].allow"] = rule.allow
+        for option, destinations in public_allow_lists.items():
+            if any(destination.name == ANY for destination in destinations):
                 yield (
-                    f"listener[{index}].{option}: makes this an open proxy: anybody who can "
-                    "connect can reach any host on the Internet; list the hosts, or set "
+                    f"listener[{listener_index}].{option}: makes this an open proxy: anybody who "
+                    "can connect can reach any host on the Internet; list the hosts, or set "
                     "`users_file`"
                 )
 
 
 def _sources_of_datagrams(settings: Settings) -> Iterator[str]:
     """Find mistakes in how the backends of UDP listeners are to learn a client's address."""
-    by_udp: set[PoolName] = set()
+    udp_pools: set[PoolName] = set()
     for index, listener in enumerate(settings.listeners):
         if listener.protocol != "udp":
             continue
-        by_udp.update(listener.pools)
+        udp_pools.update(listener.pools)
         for name in listener.pools:
             pool = settings.pools[name]
-            has_header = pool.proxy_protocol or any(each.proxy_protocol for each in pool.backends)
+            sends_proxy_header = pool.proxy_protocol or any(
+                backend.proxy_protocol for backend in pool.backends
+            )
             if pool.transparent and not listener.from_:
                 yield (
                     f"listener[{index}]: has no `from`, and pool.{name} is `transparent`, so the"
                     " node passes on any forged source address; list the devices' networks"
                 )
-            if has_header and not pool.transparent:
+            if sends_proxy_header and not pool.transparent:
                 yield (
                     f"listener[{index}]: `proxy_protocol` of pool.{name} does nothing for UDP, so"
                     " backends see the node's address; for a one-way protocol, set `transparent`"
                 )
     for name, pool in settings.pools.items():
-        if pool.transparent and name not in by_udp:
+        if pool.transparent and name not in udp_pools:
             yield f"pool.{name}.transparent: has no effect, as no UDP listener uses the pool"
 
 
 def _auth_without_path(settings: Settings) -> Iterator[str]:
-    for number, listener in enumerate(settings.listeners):
-        for index, route in enumerate(listener.routes):
+    for listener_index, listener in enumerate(settings.listeners):
+        for route_index, route in enumerate(listener.routes):
             if route.auth is not None and route.auth.path is None:
                 yield (
-                    f"listener[{number}].routes[{index}].auth: has no `path`, so / is requested, "
-                    "which may be a public page; set the path at which the service checks logins, "
-                    'such as "/oauth2/auth", or "/" if that is right'
+                    f"listener[{listener_index}].routes[{route_index}].auth: has no `path`, "
+                    "so / is requested, which may be a public page; set the path at which the "
+                    'service checks logins, such as "/oauth2/auth", or "/" if that is right'
                 )
 
 
@@ -372,10 +436,16 @@ def _auth_without_path(settings: Settings) -> Iterator[str]:
 
 
 def _redirecting_pages(settings: Settings) -> Iterator[str]:
-    """Find error files, as HAProxy has them, whose response is a redirect."""
+    """Find error pages in the format of HAProxy's `errorfile` whose response is a redirect."""
     for listener in settings.listeners:
-        levels = (listener.error_pages, *(route.error_pages for route in listener.routes))
-        pages = {page for level in levels for _, named in level for page in named if page.leads_to}
+        page_tables = (listener.error_pages, *(route.error_pages for route in listener.routes))
+        pages = {
+            page
+            for page_table in page_tables
+            for _, status_pages in page_table
+            for page in status_pages
+            if page.leads_to
+        }
         for page in sorted(pages, key=str):
             yield (
                 f"{page}: is a redirect; clients will get the error status instead, with a page"
@@ -384,18 +454,21 @@ def _redirecting_pages(settings: Settings) -> Iterator[str]:
 
 
 def revoked_credentials(settings: Settings) -> Iterator[str]:
-    """Yield a line for each credential that a node would refuse."""
+    """Yield a warning for each credential file whose content has been revoked."""
     with suppress(ValueError):  # The loader reports unreadable files.
-        files = [CredentialFile.read(*each) for each in credential_paths(settings)]
+        files = [
+            CredentialFile.read(*label_and_path) for label_and_path in credential_paths(settings)
+        ]
         revoked = known_revoked(settings)
-        yield from (why_refused(each) for each in files if (each.kind, each.digest) in revoked)
+        yield from (why_refused(file) for file in files if (file.kind, file.digest) in revoked)
 
 
 def exposed_secrets(settings: Settings, file: Path) -> Iterator[str]:
-    """Yield a line for each file with a secret that all users of the machine may read.
+    """Yield a warning for each file with a secret that all users of the machine may read.
 
-    `file` is the configuration file that the settings are from. These are not faults, as in a
-    container the node may be the only user. Checks the modes of the files and not their content.
+    `file` is the configuration file that the settings are from. These are warnings and not errors,
+    as in a container the node may be the only user. The check looks at the modes of the files, and
+    not at their content.
     """
     for path in dict.fromkeys(_secret_files(settings, file)):
         if path.stat().st_mode & stat.S_IROTH:
@@ -403,20 +476,24 @@ def exposed_secrets(settings: Settings, file: Path) -> Iterator[str]:
 
 
 def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
+    """Yield the paths of the files that hold secrets; a path may occur more than once."""
     if settings.admin.token_file is not None:
         yield settings.admin.token_file
-    yield from (each.token_file for each in settings.admin.tokens)
+    yield from (token.token_file for token in settings.admin.tokens)
     if settings.kubernetes is not None and settings.kubernetes.token_file is not None:
         yield settings.kubernetes.token_file
-    clients = settings.redis_clients
-    if clients is not None and clients.password_file is not None:
-        yield clients.password_file
-    for port in filter(None, (settings.admin.tls, clients.tls if clients else None)):
-        yield from filter(None, (port.key, port.issuer_file))
+    redis = settings.redis_clients
+    if redis is not None and redis.password_file is not None:
+        yield redis.password_file
+    for tls in filter(None, (settings.admin.tls, redis.tls if redis else None)):
+        yield from filter(None, (tls.key, tls.issuer_file))
     if (cluster := settings.cluster) is not None:
-        own = settings.node.own_file
-        is_in_own = own is not None and b"secrets" in own.read_bytes()
-        yield cluster.secrets_file or (own if own is not None and is_in_own else file)
+        # Without a `secrets_file`, the secrets are in the node's `own_file` or in the main file.
+        own_file = settings.node.own_file
+        own_file_has_secrets = own_file is not None and b"secrets" in own_file.read_bytes()
+        yield cluster.secrets_file or (
+            own_file if own_file is not None and own_file_has_secrets else file
+        )
         if cluster.tls is not None:
             yield cluster.tls.key
     for listener in settings.listeners:
@@ -428,7 +505,9 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
                 yield listener.tls.acme.dns.key_file
         if listener.parent_credentials_file is not None:
             yield listener.parent_credentials_file
-        yield from (each.credentials_file for each in listener.parents if each.credentials_file)
+        yield from (
+            parent.credentials_file for parent in listener.parents if parent.credentials_file
+        )
         if listener.users_file is not None:
             yield listener.users_file
         yield from (route.users_file for route in listener.routes if route.users_file)
@@ -436,25 +515,31 @@ def _secret_files(settings: Settings, file: Path) -> Iterator[Path]:
         if pool.tls is not None and pool.tls.key is not None:
             yield pool.tls.key
     if (webhook := settings.webhook) is not None:  # A node starts without these files.
-        named = webhook.url_file, webhook.authorization_file
-        yield from (path for path in named if path and os.path.exists(path))
+        webhook_files = webhook.url_file, webhook.authorization_file
+        yield from (path for path in webhook_files if path and os.path.exists(path))
 
 
 def refused_certificates(settings: Settings, *, with_guesses: bool = False) -> Iterator[str]:
-    """Yield a line for each certificate that peers will refuse; see `certificate_advice`."""
-    if any(each.content is not register.Content.TOKEN for each in register.files_in(settings)):
-        from meshlb.config.certificates import (
-            certificate_advice,  # Many nodes have no certificates.
-        )
+    """Yield a warning for each certificate that the other side of a connection will refuse.
+
+    Args:
+        with_guesses: whether to warn also of a chain that may be incomplete, although the files
+            cannot prove it; see `certificate_advice`.
+    """
+    if any(file.content is not register.Content.TOKEN for file in register.files_in(settings)):
+        # Imported only here, because many nodes have no certificates.
+        from meshlb.config.certificates import certificate_advice
 
         yield from certificate_advice.warnings(settings, with_guesses=with_guesses)
 
 
 def ageing_certificates(settings: Settings, now: datetime) -> Iterator[str]:
-    """Yield a line for each certificate that has expired, is not valid yet, or expires soon.
+    """Yield a warning for each certificate that has expired, is not valid yet, or expires soon.
 
-    This includes CAs, revocation lists and tokens, and lists that cannot be used.
+    This includes CAs, tokens and revocation lists. A revocation list that cannot be used gets a
+    warning too.
     """
-    facts = register.read_facts(settings, register.files_of(settings))
-    yield from map(str, trust_warnings((f for f in facts if not isinstance(f, Lifetime)), now))
-    yield from filter(None, (each.warning(now) for each in facts if isinstance(each, Lifetime)))
+    # The result has a `Lifetime` for each item that expires, mixed with items about trust.
+    items = register.read_facts(settings, register.files_of(settings))
+    yield from map(str, trust_warnings((f for f in items if not isinstance(f, Lifetime)), now))
+    yield from filter(None, (item.warning(now) for item in items if isinstance(item, Lifetime)))

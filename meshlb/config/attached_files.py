@@ -1,8 +1,11 @@
-"""The files that a configuration names and whose content is the same on all nodes.
+"""Finds the files that a configuration names, and that have to travel with it to other nodes.
 
-`meshlb push` sends these along with the configuration, if they are in its directory or below:
-certificates and keys, user lists and pages. It leaves out per-node files, such as
-`cluster.tls.cert` and the admin token, and the cluster's secrets, which are rotated separately.
+`meshlb push` attaches certificates and keys, user lists and pages to the configuration, if they are
+in its directory or below. It leaves out per-node files, such as `cluster.tls.cert` and the admin
+token, and the cluster's secrets, which are rotated separately. Invitations of new nodes and backups
+use this module too.
+
+The functions read a `document`, which is parsed TOML that has not been validated.
 """
 
 import os
@@ -24,7 +27,10 @@ OWN_KEYS: Final = ("cluster.tls.cert", "cluster.tls.key", "admin.tls.cert", "adm
 """The options that name a machine's own certificates and keys, wherever they are set."""
 
 REDIS_KEYS: Final = ("redis.tls.cert", "redis.tls.key", "pubsub.tls.cert", "pubsub.tls.key")
-"""The Redis port's certificate and key; shared by all machines unless set in the `own_file`."""
+"""The options that name the Redis port's certificate and key.
+
+All machines share these files, unless the options are set in a node's `own_file`.
+"""
 
 NOT_PUSHED: Final = (
     *("node.own_file", "admin.token_file", "cluster.secrets_file"),
@@ -34,21 +40,24 @@ NOT_PUSHED: Final = (
 
 
 class _Option(NamedTuple):
-    """An option that names files, or contains one that does."""
+    """An option that names attached files, or a table that contains such an option."""
 
     key: str
     below: type[Table] | None
-    """The class of its tables; None if it names files itself."""
+    """The schema class of the option's tables; None if the option names files itself."""
     is_map: bool
-    """Whether its tables have names."""
+    """Whether the option is a map of named tables, such as `[pool.NAME]`."""
 
 
 def named_in(*documents: Mapping[str, Any]) -> list[str]:
-    """Return the files that the documents name, each once; malformed values are ignored."""
-    return list(dict.fromkeys(name for each in documents for name in _named(Settings, each)))
+    """Return each file to attach that the documents name, once; ignore malformed values."""
+    return list(
+        dict.fromkeys(name for document in documents for name in _named(Settings, document))
+    )
 
 
 def _named(table: type[Table], document: object) -> Iterator[str]:
+    """Yield the files to attach that `document`, a table of the class `table`, names."""
     if isinstance(document, Mapping):
         for option in _options(table):
             value = document.get(option.key)
@@ -58,42 +67,45 @@ def _named(table: type[Table], document: object) -> Iterator[str]:
             tables = value if isinstance(value, list) else [value]
             if option.is_map:
                 tables = [*value.values()] if isinstance(value, Mapping) else []
-            for each in tables:
-                yield from _named(option.below, each)
+            for nested_table in tables:
+                yield from _named(option.below, nested_table)
 
 
 @cache
 def _options(table: type[Table]) -> tuple[_Option, ...]:
-    found = []
+    """Return the options of a schema class that name attached files, at any depth."""
+    options = []
     for name, field in table.model_fields.items():
         kind = paths.option(field)
         key = paths.toml_key(name, field)
         if isinstance(kind, ValueKind) and kind.is_attached:
-            found.append(_Option(key, None, is_map=False))
+            options.append(_Option(key, None, is_map=False))
         elif isinstance(kind, type) and issubclass(kind, Table) and _options(kind):
-            found.append(_Option(key, kind, is_map=paths.is_many(field) == "map"))
-    return tuple(found)
+            options.append(_Option(key, kind, is_map=paths.is_many(field) == "map"))
+    return tuple(options)
 
 
 def place_of(name: str, folder: Path) -> Path | None:
     """Return the path of a file that a configuration in `folder` names; None if it is outside."""
-    place = Path(os.path.normpath(folder / name))
-    is_inside = place != folder and place.is_relative_to(folder) and "\0" not in name
-    return place if is_inside else None
+    path = Path(os.path.normpath(folder / name))
+    is_inside = path != folder and path.is_relative_to(folder) and "\0" not in name
+    return path if is_inside else None
 
 
 def beside(document: Mapping[str, Any], folder: Path) -> dict[str, bytes]:
-    """Return the content of all named files in `folder` or below, by their names in the document.
+    """Return the content of the files to attach, by their names in the document.
+
+    Files that are missing, or that are not in `folder` or below, are left out.
 
     Raises:
-        ValueError: one of them exists, but cannot be read; the message names it.
+        ValueError: a file exists, but cannot be read; the message names it.
     """
-    found = {}
+    contents = {}
     for name in named_in(document):
-        place = place_of(name, folder)
-        if place is not None and os.path.lexists(place):
-            found[name] = read_content(place, open_to_read)
-    return found
+        path = place_of(name, folder)
+        if path is not None and os.path.lexists(path):
+            contents[name] = read_content(path, open_to_read)
+    return contents
 
 
 def needed_by(config: Path) -> list[str]:
@@ -104,29 +116,35 @@ def needed_by(config: Path) -> list[str]:
     folder = config.absolute().parent
     names = list[str]()
     with suppress(ConfigError, ValueError):
-        main = includes.document_of(read_content(config, open_to_read))
-        names += includes.find(patterns_in(main), folder)
-        merged = main
+        main_document = includes.document_of(read_content(config, open_to_read))
+        names += includes.find(patterns_in(main_document), folder)
+        # If merging in the other files fails, the main file alone is searched.
+        merged_document = main_document
         with suppress(ConfigError):
-            merged = stated_in(config)
-        names += [*_values(merged, NOT_PUSHED), *named_in(merged)]
+            merged_document = stated_in(config)
+        names += [*_values(merged_document, NOT_PUSHED), *named_in(merged_document)]
     return _inside(names, folder)
 
 
 def own_keys(common: Mapping[str, Any], own: Mapping[str, Any], folder: Path) -> set[str]:
     """Return the relative paths of the certificates and keys in `folder` that are per machine.
 
-    `own` is the document of its `own_file`. A file that pushes carry belongs to all machines.
+    A file that pushes carry belongs to all machines, and is left out.
+
+    Args:
+        common: the document that all nodes share.
+        own: the document of the node's `own_file`.
     """
-    tables = "listener.*.tls", "listener.*.tls.*.*", "pool.*.tls"
-    served = (f"{table}.{file}" for table in tables for file in ("cert", "key"))
-    names = [*_values(common, OWN_KEYS), *_values(own, (*OWN_KEYS, *served))]
-    names += _values(own, REDIS_KEYS) if own != common else []  # A node may have only one file.
+    tls_tables = "listener.*.tls", "listener.*.tls.*.*", "pool.*.tls"
+    traffic_tls_options = (f"{table}.{file}" for table in tls_tables for file in ("cert", "key"))
+    names = [*_values(common, OWN_KEYS), *_values(own, (*OWN_KEYS, *traffic_tls_options))]
+    # The documents are equal if the node has only one file. Its Redis certificate is then shared.
+    names += _values(own, REDIS_KEYS) if own != common else []
     return {*_inside(names, folder)} - {*_inside(named_in(common), folder)}
 
 
 def redis_keys(common: Mapping[str, Any], folder: Path) -> set[str]:
-    """Return the Redis port's certificate and key in `folder`, unless pushes carry them."""
+    """Return the Redis port's certificate and key files in `folder`, unless pushes carry them."""
     return {*_inside(_values(common, REDIS_KEYS), folder)} - {*_inside(named_in(common), folder)}
 
 
@@ -136,10 +154,12 @@ def all_named(document: Mapping[str, Any]) -> list[str]:
 
 
 def _values(document: Mapping[str, Any], patterns: tuple[str, ...]) -> list[str]:
-    found = (value for pattern in patterns for _, value in paths.find(document, pattern))
-    return [value for value in found if isinstance(value, str)]
+    """Return the strings at the option paths that match `patterns`, such as `pool.*.tls.key`."""
+    values = (value for pattern in patterns for _, value in paths.find(document, pattern))
+    return [value for value in values if isinstance(value, str)]
 
 
 def _inside(names: list[str], folder: Path) -> list[str]:
-    places = dict.fromkeys(place_of(name, folder) for name in names)
-    return [str(place.relative_to(folder)) for place in places if place is not None]
+    """Return the files that are in `folder` or below, each once, as paths relative to it."""
+    unique_paths = dict.fromkeys(place_of(name, folder) for name in names)
+    return [str(path.relative_to(folder)) for path in unique_paths if path is not None]

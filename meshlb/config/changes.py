@@ -1,7 +1,8 @@
-"""Compares two configurations, and tells which differences a reload can apply to a running node.
+"""Compares two configurations, and says which differences a reload can apply to a running node.
 
 A reload can add a backend, but cannot change `cluster.bind`. `CHANGEABLE` is an allow list, so a
-reload refuses a new option until it is listed. Not even an upgrade can change those in `IDENTITY`.
+reload refuses a new option until it is listed. Most other changes need an upgrade, in which a new
+process takes over from the running one. Not even an upgrade can change the options in `IDENTITY`.
 """
 
 from collections.abc import Iterator, Mapping
@@ -66,7 +67,7 @@ IDENTITY: Final[tuple[OptionPath, ...]] = (
     ("node", "data_dir"),
     ("cluster", "name"),
 )
-"""The options that make a new process the same node as the previous process."""
+"""The options that identify a node: a new process must keep them to be the same node."""
 
 RESTART_STEPS: Final[Mapping[OptionPath, str]] = {
     ("node", "name"): "stop this node, set the name in its own file, and start it",
@@ -95,10 +96,13 @@ OWN: Final[tuple[OptionPath, ...]] = (
 """The options that always differ between the nodes of a cluster."""
 
 WITNESS_KEEPS: Final = ("name", "secrets", "secrets_file", "tls", "mode", "profile", "on_sickness")
-"""The options of `[cluster]` that a witness copies from a member, in addition to `join`."""
+"""The options of `[cluster]` that a witness copies from a member, in addition to `join`.
+
+A witness is a member that votes, but serves no clients.
+"""
 
 NAMED: Final = (ListenerSettings, BackendSettings, AdminTokenSettings)
-"""Tables in lists that have a name of their own."""
+"""The classes of tables that are items of a list, and are identified by their `name`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +114,10 @@ class Difference:
 
     option_path: OptionPath
     what: str
-    """`added`, `removed`, or a text such as `5s → 10s`; only `changed` for possible secrets."""
+    """The change in words: `added`, `removed`, or a text such as `5s → 10s`.
+
+    For a value that may be a secret, it is only `changed`.
+    """
 
     def __str__(self) -> str:
         return f"{paths.show(self.option_path)}: {self.what}"
@@ -118,34 +125,44 @@ class Difference:
     @property
     def needs_restart(self) -> bool:
         """Whether a reload cannot apply the change."""
-        return not any(self.option_path[: len(known)] == known for known in CHANGEABLE)
+        return not any(self.option_path[: len(prefix)] == prefix for prefix in CHANGEABLE)
 
     @property
     def restart_steps(self) -> str:
-        """What the operator has to do if the change needs a real restart; empty if it does not."""
+        """The operator's instructions if not even an upgrade can apply the change; else empty."""
         steps = RESTART_STEPS.get(self.option_path)
         return f"this needs a restart: {steps}" if steps else ""
 
     @property
     def is_own(self) -> bool:
-        """Whether each node has its own value, so that all nodes cannot share one."""
+        """Whether each node needs its own value, so that a shared file cannot set the option."""
         return self.option_path in OWN
 
     @property
     def needs_another_node(self) -> bool:
         """Whether not even an upgrade can apply the change, as the result would be another node."""
-        return any(known[: len(self.option_path)] == self.option_path for known in IDENTITY)
+        # Adding or removing a whole table, such as `[cluster]`, also changes the options in it.
+        return any(
+            identity_path[: len(self.option_path)] == self.option_path for identity_path in IDENTITY
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class SitesChange:
-    """All that differs between two settings that were made from the same reading of the file.
+    """The difference between two settings that differ only in what Kubernetes objects define.
+
+    A site is the routes and certificates that Ingress or Gateway objects give one host. Each
+    listener serves the sites of one scope: listeners from the file have the empty scope, and each
+    port of a Gateway with its own address has another one. Both settings were made from the same
+    reading of the configuration file.
 
     Attributes:
-        hosts: the sites that are new or have changed; None for those that are gone.
-        pools: the same for pools.
-        site_pools: the names that have joined or left `Sites.pools`.
-        listeners: the same as `hosts` for the listeners with a scope, by their names.
+        hosts: the sites that are new or have changed, by a key of scope and host; None for a site
+            that was removed.
+        pools: the pools that are new or have changed; None for a pool that was removed.
+        site_pools: the names that were added to `Sites.pools`, or removed from it.
+        listeners: the listeners with a scope that are new or have changed, by their names; None
+            for a listener that was removed.
     """
 
     hosts: Mapping[str, Site | None]
@@ -157,26 +174,32 @@ class SitesChange:
     @classmethod
     def between(cls, old: Settings, new: Settings) -> "SitesChange | None":
         """Return the change; None if the file, or a file that it names, may have changed."""
-        before = old.sites
-        after = new.sites
-        listeners = differing(_listeners_of(old), _listeners_of(new))
-        if any(SCOPE_MARK not in name for name in listeners) or (before is after and not listeners):
+        old_sites = old.sites
+        new_sites = new.sites
+        changed_listeners = differing(_listeners_of(old), _listeners_of(new))
+        # A listener without `SCOPE_MARK` in its name comes from the file. And if neither sites nor
+        # listeners differ, the new settings have another cause than Kubernetes.
+        if any(SCOPE_MARK not in name for name in changed_listeners) or (
+            old_sites is new_sites and not changed_listeners
+        ):
             return None
-        if any(each.tls for each in old.listeners) != any(each.tls for each in new.listeners):
-            return None  # The cookies of all pools depend on that.
+        if any(listener.tls for listener in old.listeners) != any(
+            listener.tls for listener in new.listeners
+        ):
+            return None  # The cookies of all pools depend on whether any listener has TLS.
         return cls(
-            differing(before.hosts, after.hosts),
+            differing(old_sites.hosts, new_sites.hosts),
             differing(old.pools, new.pools),
-            before.pools ^ after.pools,
-            after.default_certificate,
-            listeners,
+            old_sites.pools ^ new_sites.pools,
+            new_sites.default_certificate,
+            changed_listeners,
         )
 
     def applied_to(self, old: Settings) -> Settings:
         """Return the new settings, for a process that has its own copy of the old ones."""
         hosts = patched(old.sites.hosts, self.hosts)
-        names = old.sites.pools ^ self.site_pools
-        sites = Sites(hosts, names, self.default_certificate)
+        site_pool_names = old.sites.pools ^ self.site_pools
+        sites = Sites(hosts, site_pool_names, self.default_certificate)
         if self.listeners:
             listeners = tuple(patched(_listeners_of(old), self.listeners).values())
             old = old.model_copy(update={"listeners": listeners})
@@ -184,11 +207,11 @@ class SitesChange:
 
     def hosts_in(self, scope: str) -> list[str]:
         """Return the hosts of one scope whose sites have changed."""
-        return [host for its_scope, host in map(split_key, self.hosts) if its_scope == scope]
+        return [host for host_scope, host in map(split_key, self.hosts) if host_scope == scope]
 
 
 def _listeners_of(settings: Settings) -> dict[str, ListenerSettings]:
-    return {each.name: each for each in settings.listeners}
+    return {listener.name: listener for listener in settings.listeners}
 
 
 def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:
@@ -197,16 +220,17 @@ def differences(old: Settings, new: Settings) -> tuple[Difference, ...]:
 
 
 def _tables(old: Table, new: Table, option_path: OptionPath) -> Iterator[Difference]:
+    """Yield the differences between two tables of the same class, option by option."""
     for name, field in type(new).model_fields.items():
-        here = (*option_path, paths.toml_key(name, field))
+        field_path = (*option_path, paths.toml_key(name, field))
         before = getattr(old, name)
         after = getattr(new, name)
         if before == after:
             continue
         if _is_private(paths.option(field)):
-            yield Difference(here, "changed")
+            yield Difference(field_path, "changed")
         else:
-            yield from _values(name, before, after, here)
+            yield from _values(name, before, after, field_path)
 
 
 def _is_private(option: object) -> bool:
@@ -214,6 +238,7 @@ def _is_private(option: object) -> bool:
 
 
 def _values(name: str, old: Any, new: Any, option_path: OptionPath) -> Iterator[Difference]:
+    """Yield the differences between two unequal values of the field `name`."""
     if isinstance(old, Table) and isinstance(new, Table):
         yield from _tables(old, new, option_path)
     elif isinstance(old, Table) or isinstance(new, Table):
@@ -224,15 +249,18 @@ def _values(name: str, old: Any, new: Any, option_path: OptionPath) -> Iterator[
         for index, (before, after) in enumerate(zip(old, new, strict=True)):
             yield from _tables(before, after, (*option_path, index))
     else:
-        was = _shown(name, old)
-        now = _shown(name, new)
+        old_text = _shown(name, old)
+        new_text = _shown(name, new)
         # The content of a file may have changed, but only its name is shown.
-        yield Difference(option_path, "changed" if was == now else f"{was} → {now}")
+        yield Difference(
+            option_path, "changed" if old_text == new_text else f"{old_text} → {new_text}"
+        )
 
 
 def _named(
     old: Mapping[str, Table], new: Mapping[str, Table], option_path: OptionPath
 ) -> Iterator[Difference]:
+    """Yield the differences between two collections of tables, which are matched by name."""
     for name in old:
         if name not in new:
             yield Difference((*option_path, name), "removed")
@@ -265,7 +293,7 @@ def _are_alike(old: Any, new: Any) -> bool:
 
 
 def _shown(name: str, value: Any) -> str:
-    """Format a value for people; the end of the field's name gives the unit."""
+    """Format a value for people. The suffix of `name`, the field's name, gives the unit."""
     match value:
         case None:
             return "nothing"
@@ -277,8 +305,12 @@ def _shown(name: str, value: Any) -> str:
             return f"[{', '.join(_shown(name, item) for item in value)}]"
         case Table():
             # The first option identifies the table: a source, a certificate, server names.
-            first, field = next(iter(type(value).model_fields.items()))
-            return "…" if _is_private(paths.option(field)) else _shown(first, getattr(value, first))
+            first_name, field = next(iter(type(value).model_fields.items()))
+            return (
+                "…"
+                if _is_private(paths.option(field))
+                else _shown(first_name, getattr(value, first_name))
+            )
         case float() if name.endswith("_s"):
             return f"{value:g}s"
         case int() if name.endswith("_bytes"):
@@ -288,10 +320,11 @@ def _shown(name: str, value: Any) -> str:
 
 
 def may_be_absent(address: Address, old: Settings, new: Settings) -> bool:
-    """Return whether a change of settings may bind `address` although the machine lacks it.
+    """Return whether a reload may bind `address` even if the machine does not have its IP now.
 
-    It must be floating, or its IP already bound. Any other absent address is probably a typo.
+    That is so for a floating address (a virtual IP that moves between nodes), and for an IP that
+    the old settings already bind as a permanent one. Any other absent address is probably a typo.
     """
     return new.floats(address) or any(
-        each.host == address.host and not old.floats(each) for each, _ in binds_of(old)
+        bound.host == address.host and not old.floats(bound) for bound, _ in binds_of(old)
     )

@@ -1,6 +1,8 @@
 """Lets a configuration be checked away from its node, where some of its files are absent.
 
-A repository has no credentials, and often no `own_file`. No node may run with such settings.
+An example is a checkout of a Git repository, which has no credentials, and often no `own_file` (the
+file with the options of one node). The resulting settings are only for checking: no node may run
+with them.
 """
 
 import os
@@ -21,13 +23,15 @@ class Checkout:
         self.absent: set[Path] = set()
 
     def stand_in_for_own_file(self, document: dict[str, Any], path: Path) -> None:
-        """Make up the required options that usually differ from node to node."""
+        """Invent the required options that the absent `own_file` at `path` would usually set."""
         self.absent.add(path)
         document["node"].setdefault("data_dir", "/var/lib/meshlb")
+        # The addresses are from the ranges for documentation, in the IP family of the seeds. Each
+        # table gets another port, so that no two of them collide.
         is_ipv6 = any("[" in str(seed) for _, seed in paths.find(document, "cluster.join.*"))
         host = "[2001:db8::1]" if is_ipv6 else "192.0.2.1"
-        names = "cluster", "redis", "pubsub", "dns", "listener.*", "pool.*.backend.*"
-        tables = (found for name in names for found in paths.find(document, name))
+        patterns = "cluster", "redis", "pubsub", "dns", "listener.*", "pool.*.backend.*"
+        tables = (found for pattern in patterns for found in paths.find(document, pattern))
         for port, (option_path, table) in enumerate(tables, 30_000):
             if isinstance(table, dict):
                 bind = f"{host}:{port}"
@@ -35,12 +39,17 @@ class Checkout:
                 table.setdefault(key, [bind] if option_path == ("dns",) else bind)
 
     def other_faults(self, faults: list[str], document: object, directory: Path) -> list[str]:
-        """Return `faults` without those about unreadable files, which are added to `absent`."""
-        named = {directory / text for text in paths.texts(document) if "\0" not in text}
-        others = []
+        """Return `faults` without those about unreadable files, and add those files to `absent`."""
+        candidate_paths = {directory / text for text in paths.texts(document) if "\0" not in text}
+        remaining = []
         for fault in faults:
-            absent = {it for it in named if f" {it}: " in fault and not os.access(it, os.R_OK)}
-            self.absent |= absent
-            if not absent:
-                others.append(fault)
-        return others
+            # A fault is only a line of text. One about a file contains "PATH: reason".
+            unreadable = {
+                path
+                for path in candidate_paths
+                if f" {path}: " in fault and not os.access(path, os.R_OK)
+            }
+            self.absent |= unreadable
+            if not unreadable:
+                remaining.append(fault)
+        return remaining

@@ -1,12 +1,12 @@
-"""Finds the faults that only several options together show, such as two listeners at one address.
+"""Finds the configuration errors (faults) that involve several options.
 
-The checks read the raw TOML document, so that their faults are reported together with those of
-single values. They skip values of a wrong type, which the schema reports. For TLS, see
-`certificates.tls_faults`.
+An example is two listeners at one address. The checks read the raw TOML document, so that their
+faults are reported together with those of single values. They skip values of a wrong type, which
+the schema reports. For TLS, see `certificates.tls_faults`.
 
-`faults` runs each function in `CHECKS`. `paths.find` yields the option path, such as
-`("listener", 0, "bind")`, and the value of each match of a pattern, and `paths.show` formats an
-option path for a message.
+`faults` runs each function in `CHECKS`, and each of these yields one message for each fault.
+`paths.find` yields the option path, such as `("listener", 0, "bind")`, and the value of each match
+of a pattern, and `paths.show` formats an option path for a message.
 """
 
 import ipaddress
@@ -30,7 +30,7 @@ from meshlb.core.protocols.http.placeholders import USER
 from meshlb.model import Address
 
 SECRETS_MAX: Final = 8
-"""The most secrets that a keyring holds in the wire format."""
+"""The most cluster secrets that can be configured; the wire format's keyring holds no more."""
 
 BINDS: Final = (
     *("cluster.bind", "admin.bind", "redis.bind", "pubsub.bind"),
@@ -39,19 +39,19 @@ BINDS: Final = (
 """The options with the addresses at which a node listens."""
 
 SPLITS: Final = ("split", "sni.*.split", "routes.*.split")
-"""The option paths of splits within a listener."""
+"""The options of a listener that hold a split, which divides new sessions between pools."""
 
 Document = Mapping[str, Any]
 
 
 def faults(document: Document) -> Iterator[str]:
-    """Yield a line for each fault of the document as a whole."""
+    """Yield a message for each fault that involves several options of the document."""
     for check in CHECKS:
         yield from check(document)
 
 
 def _value(option_path: OptionPath, raw: Any) -> Any:
-    """Return the value that the schema reads from `raw` at `option_path`; None if it refuses it."""
+    """Return `raw` as the schema parses the option at `option_path`; None if it is invalid."""
     try:
         return paths.at(Settings, option_path).read(raw, Path())
     except ValueError:
@@ -71,29 +71,30 @@ def _pools_have_backends(document: Document) -> Iterator[str]:
     for option_path, pool in paths.find(document, "pool.*"):
         if not isinstance(pool, Mapping):
             continue
-        shown = paths.show(option_path)
+        where = paths.show(option_path)
         if not pool.get("backend") and "discover" not in pool:
             yield (
-                f"{shown}: has no backend; it needs at least one [[{shown}.backend]], or `discover`"
+                f"{where}: has no backend; it needs at least one [[{where}.backend]], or `discover`"
             )
         if "resolvers" in pool and "discover" not in pool:
-            yield f"{shown}.resolvers: has no effect without `discover`; remove it"
+            yield f"{where}.resolvers: has no effect without `discover`; remove it"
         elif "resolvers" in pool and str(pool["discover"]).startswith("k8s:"):
-            yield f"{shown}.resolvers: has no effect on the pods of a Service; remove it"
+            yield f"{where}.resolvers: has no effect on the pods of a Service; remove it"
 
 
 def _names_are_unique(document: Document) -> Iterator[str]:
     for pattern in ("listener", "pool.*.backend", "admin.tokens"):
         for option_path, items in paths.find(document, pattern):
-            seen: dict[str, int] = {}
+            index_by_name: dict[str, int] = {}
             for index, item in enumerate(_list(items)):
                 name = _keys(item).get("name")
                 if not isinstance(name, str):
                     continue
-                if name in seen:
-                    here, first = paths.show(option_path, index, "name"), (*option_path, seen[name])
-                    yield f'{here} = "{name}": {paths.show(first)} already has that name'
-                seen.setdefault(name, index)
+                if name in index_by_name:
+                    where = paths.show(option_path, index, "name")
+                    first_path = (*option_path, index_by_name[name])
+                    yield f'{where} = "{name}": {paths.show(first_path)} already has that name'
+                index_by_name.setdefault(name, index)
 
 
 def _listeners_know_their_pool(document: Document) -> Iterator[str]:
@@ -105,73 +106,90 @@ def _listeners_know_their_pool(document: Document) -> Iterator[str]:
 
 
 def _no_such_pool(name: str, pools: list[str]) -> str:
-    near = nearest(name, pools)
-    hint = f'did you mean "{near}"?' if near else f"define it as [pool.{name}]"
+    similar_name = nearest(name, pools)
+    hint = f'did you mean "{similar_name}"?' if similar_name else f"define it as [pool.{name}]"
     return f"there is no such pool; {hint}"
 
 
 def _splits(document: Document) -> Iterator[str]:
-    """Check that the pools of each split exist, and recognize the same clients."""
+    """Check that the pools of each split exist, and that they have the same sticky rules."""
     pools = _keys(document.get("pool"))
     for option_path, split in (
-        each for at in SPLITS for each in paths.find(document, f"listener.*.{at}")
+        match for option in SPLITS for match in paths.find(document, f"listener.*.{option}")
     ):
-        rules = {name: _recognized_by(pools[name]) for name in _keys(split) if name in pools}
-        first = next(iter(rules), "")
+        rules_by_pool = {
+            name: _recognized_by(pools[name]) for name in _keys(split) if name in pools
+        }
+        first_pool = next(iter(rules_by_pool), "")
         for name in _keys(split):
-            if name not in rules:
+            if name not in rules_by_pool:
                 yield f"{paths.show(option_path, name)}: {_no_such_pool(name, [*pools])}"
-            elif rules[name] != rules[first]:
+            elif rules_by_pool[name] != rules_by_pool[first_pool]:
                 yield (
                     f"{paths.show(option_path, name)}: expected the same `sticky` rules as in pool"
-                    f" {first} ({rules[first]}), but found {rules[name]}; otherwise sessions would"
-                    " not stay with their pool"
+                    f" {first_pool} ({rules_by_pool[first_pool]}), but found {rules_by_pool[name]};"
+                    " otherwise sessions would not stay with their pool"
                 )
 
 
 def _shared_sessions(document: Document) -> Iterator[str]:
+    """Check each `sessions_of`, by which a pool shares the sticky sessions of another pool.
+
+    That other pool is called the owner of the sessions.
+    """
     pools = _keys(document.get("pool"))
-    splits = (split for at in SPLITS for _, split in paths.find(document, f"listener.*.{at}"))
-    versions = {name for split in splits for name in _keys(split)}
+    splits = (
+        split for option in SPLITS for _, split in paths.find(document, f"listener.*.{option}")
+    )
+    pools_in_splits = {name for split in splits for name in _keys(split)}
     for option_path, owner in paths.find(document, "pool.*.sessions_of"):
+        # `option_path` is ("pool", NAME, "sessions_of"), so item 1 is the pool that has the option.
         if not isinstance(owner, str):
             continue
-        shown = f"{paths.show(option_path)} = {show_value(owner)}"
+        where = f"{paths.show(option_path)} = {show_value(owner)}"
         if owner not in pools:
-            yield f"{shown}: {_no_such_pool(owner, [*pools])}"
-        elif in_split := versions & {owner, str(option_path[1])}:
-            yield f"{shown}: pool {min(in_split)} is in a `split`, so it cannot share its sessions"
+            yield f"{where}: {_no_such_pool(owner, [*pools])}"
+        elif in_split := pools_in_splits & {owner, str(option_path[1])}:
+            yield f"{where}: pool {min(in_split)} is in a `split`, so it cannot share its sessions"
         elif fault := _fault_of_sharing(pools[str(option_path[1])], _keys(pools[owner])):
-            yield f"{shown}: {fault}"
+            yield f"{where}: {fault}"
 
 
 def _fault_of_sharing(pool: Document, owner: Document) -> str:
+    """Return why `pool` cannot share the sessions of the pool `owner`; empty if it can."""
     if "sessions_of" in owner:
         return "expected a pool without `sessions_of`; let all the others name the same one"
-    own = _recognized_by(pool)
-    other = _recognized_by(owner)
-    forms = _key_forms(pool)
-    other_forms = _key_forms(owner)
-    if not (common := forms.keys() & other_forms.keys()):
+    pool_rules = _recognized_by(pool)
+    owner_rules = _recognized_by(owner)
+    pool_key_options = _key_forms(pool)
+    owner_key_options = _key_forms(owner)
+    if not (common_sources := pool_key_options.keys() & owner_key_options.keys()):
         return (
             "expected a `sticky` rule with the same `by` and `name` in both pools, but this one"
-            f" has {own} and that one has {other}"
+            f" has {pool_rules} and that one has {owner_rules}"
         )
-    if differing := [source for source in common if forms[source] != other_forms[source]]:
+    if differing := [
+        source for source in common_sources if pool_key_options[source] != owner_key_options[source]
+    ]:
         return (
             f"expected the same `shared` and `ignore_case`, or prefixes, for {min(differing)} in"
-            f" both pools, but this one has {own} and that one has {other}"
+            f" both pools, but this one has {pool_rules} and that one has {owner_rules}"
         )
     if ("discover" in pool) != ("discover" in owner):
         return "expected `discover` in both pools or in neither, so that backends get equal names"
-    one, two = (
-        {str(b.get("name")) for b in map(_keys, _list(each.get("backend"))) if b.get("sticky", 1)}
-        for each in (pool, owner)
+    # A backend with `sticky = false` gets no sessions, so it need not be in both pools.
+    pool_backends, owner_backends = (
+        {
+            str(backend.get("name"))
+            for backend in map(_keys, _list(table.get("backend")))
+            if backend.get("sticky", 1)
+        }
+        for table in (pool, owner)
     )
-    if one != two:
+    if pool_backends != owner_backends:
         return (
-            f"expected the same backend names in both pools, but only one has {min(one ^ two)};"
-            " give each machine the same name in both"
+            "expected the same backend names in both pools, but only one has"
+            f" {min(pool_backends ^ owner_backends)}; give each machine the same name in both"
         )
     return ""
 
@@ -179,12 +197,12 @@ def _fault_of_sharing(pool: Document, owner: Document) -> str:
 def _pool_or_split(document: Document) -> Iterator[str]:
     for pattern in ("listener.*", "listener.*.sni.*"):
         for option_path, table in paths.find(document, pattern):
-            given = _keys(table).keys() & {"pool", "split"}
-            if len(given) > 1:
+            targets = _keys(table).keys() & {"pool", "split"}
+            if len(targets) > 1:
                 yield (
                     f"{paths.show(option_path)}: has both `pool` and `split`; expected one of them"
                 )
-            elif not given and "sni" in option_path:
+            elif not targets and "sni" in option_path:
                 yield f"{paths.show(option_path, 'pool')}: required, unless there is a `split`"
 
 
@@ -200,6 +218,7 @@ def _recognized_by(pool: object) -> str:
 
 def _key_source(rule: Document) -> str:
     """Describe where a sticky rule finds its key, such as `app-cookie SID`."""
+    # The name of the pool and the index of the rule make no difference to the schema.
     if (by := _value(("pool", "any", "sticky", 0, "by"), rule.get("by"))) is None:
         return str(rule.get("by"))
     kind = KINDS[by]
@@ -208,14 +227,20 @@ def _key_source(rule: Document) -> str:
 
 
 def _key_form(rule: Document) -> str:
-    """Describe the options that must be equal for two rules to share pins, such as ` (shared)`."""
+    """Describe the options that affect a rule's keys, such as ` (shared)`.
+
+    Two rules can use the same stick table entries only if these options are equal.
+    """
     options = [option for option in ("shared", "ignore_case") if rule.get(option)]
-    for option, whole in (("ipv4_prefix", 32), ("ipv6_prefix", 128)):
-        options += [f"{option} {rule[option]}"] if rule.get(option, whole) != whole else []
+    for option, address_bits in (("ipv4_prefix", 32), ("ipv6_prefix", 128)):
+        options += (
+            [f"{option} {rule[option]}"] if rule.get(option, address_bits) != address_bits else []
+        )
     return "".join(f" ({option})" for option in options)
 
 
 def _key_forms(pool: Document) -> dict[str, str]:
+    """Map each key source of a pool's sticky rules to the options that affect its keys."""
     return {_key_source(rule): _key_form(rule) for rule in map(_keys, _list(pool.get("sticky")))}
 
 
@@ -230,41 +255,56 @@ def _routes(document: Document) -> Iterator[str]:
             not (routes or listener.keys() & {"pool", "split"})
             and listener.get("protocol") != "forward"
         ):
-            other = "split" if listener.get("protocol") in ("tcp", "udp") else "routes"
-            yield f"{paths.show(option_path, 'pool')}: required, unless the listener has `{other}`"
-        seen: dict[tuple[object, ...], OptionPath] = {}
-        # The routes that take every request below their (host, path).
-        whole: dict[tuple[str, str], OptionPath] = {}
+            alternative = "split" if listener.get("protocol") in ("tcp", "udp") else "routes"
+            yield (
+                f"{paths.show(option_path, 'pool')}: required, unless the listener has"
+                f" `{alternative}`"
+            )
+
+        # The first route with each combination of host, path and further conditions.
+        first_by_conditions: dict[tuple[object, ...], OptionPath] = {}
+        # The routes that match every request below their (host, path).
+        catch_all_routes: dict[tuple[str, str], OptionPath] = {}
         for index, route in enumerate(map(_keys, routes)):
-            here = (*option_path, "routes", index)
-            yield from _route(here, route)
-            written = route.get("host", "")
+            route_path = (*option_path, "routes", index)
+            yield from _route(route_path, route)
+
+            # Normalise host and path, so that different spellings of them compare equal.
+            raw_host = route.get("host", "")
             path = str(route.get("path", ""))
-            host = str(_value((*here, "host"), written) or written).lower()
+            host = str(_value((*route_path, "host"), raw_host) or raw_host).lower()
             if not (route.get("exact") or is_pattern(path)):
                 path = path.rstrip("/")
             conditions = [repr(route.get(key)) for key in FURTHER_CONDITIONS]
-            first = seen.setdefault((host, path, route.get("exact", False), *conditions), here)
-            if first == here and listener.get("first_route_wins") is True:
-                around = (whole[each] for each in _places_around(host, path) if each in whole)
-                first = min(around, default=here)
+            winning_route = first_by_conditions.setdefault(
+                (host, path, route.get("exact", False), *conditions), route_path
+            )
+            if winning_route == route_path and listener.get("first_route_wins") is True:
+                # The routes are tried in the order of the file, so an earlier route for a prefix of
+                # this path shadows this route too.
+                covering_routes = (
+                    catch_all_routes[prefix]
+                    for prefix in _places_around(host, path)
+                    if prefix in catch_all_routes
+                )
+                winning_route = min(covering_routes, default=route_path)
                 if _takes_all(route):
-                    whole.setdefault((host, path), here)
-            if first != here:
+                    catch_all_routes.setdefault((host, path), route_path)
+            if winning_route != route_path:
                 yield (
-                    f"{paths.show(here)}: is never used, because {paths.show(first)} matches "
-                    "its requests first"
+                    f"{paths.show(route_path)}: is never used, because {paths.show(winning_route)} "
+                    "matches its requests first"
                 )
 
 
 def _ingress_listener(
     option_path: OptionPath, listener: Document, document: Document
 ) -> Iterator[str]:
-    shown = paths.show(option_path, "ingress")
+    where = paths.show(option_path, "ingress")
     if "ingress_class" not in _keys(document.get("kubernetes")):
-        yield f'{shown}: requires `ingress_class` in [kubernetes], such as "nginx"'
+        yield f'{where}: requires `ingress_class` in [kubernetes], such as "nginx"'
     if listener.get("routes") and listener.get("first_route_wins") is not True:
-        yield f"{shown}: together with `routes`, it requires `first_route_wins = true`"
+        yield f"{where}: together with `routes`, it requires `first_route_wins = true`"
 
 
 def _kubernetes(document: Document) -> Iterator[str]:
@@ -292,102 +332,123 @@ def _kubernetes(document: Document) -> Iterator[str]:
 
 
 def _takes_all(route: Mapping[str, Any]) -> bool:
-    """Return whether a route takes all requests below its path."""
-    is_open = "redirect" not in route and route.keys().isdisjoint(FURTHER_CONDITIONS)
-    return is_open and not (route.get("exact") or "*" in str(route.get("path", "")))
+    """Return whether a route matches every request below its host and path."""
+    # A request that is already at the target of a redirect goes on to the next route.
+    is_unconditional = "redirect" not in route and route.keys().isdisjoint(FURTHER_CONDITIONS)
+    return is_unconditional and not (route.get("exact") or "*" in str(route.get("path", "")))
 
 
 def _places_around(host: str, path: str) -> Iterator[tuple[str, str]]:
     """Yield each (host, path prefix) that covers a route: `/a` gives the prefixes "" and `/a`.
 
-    A path pattern ignores case, so only the empty prefix covers it.
+    Each prefix comes with the route's host, and with "" for any host. A path pattern ignores case,
+    so only the empty prefix covers it.
     """
     text = f"{path}/"
-    for end, letter in enumerate(text):
-        if letter == "/" and not (end and is_pattern(path)):
+    for end, character in enumerate(text):
+        if character == "/" and not (end and is_pattern(path)):
             yield from ((host, text[:end]), ("", text[:end]))
 
 
 def _route(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
-    answers = [f"`{key}`" for key in ACTIONS if key in route]
-    if len(answers) != 1 and answers not in (["`pool`", "`files`"], ["`split`", "`files`"]):
+    """Check that the options of one route fit together."""
+    actions = [f"`{key}`" for key in ACTIONS if key in route]
+    # A route has exactly one action, except that `files` may be combined with a pool or a split.
+    if len(actions) != 1 and actions not in (["`pool`", "`files`"], ["`split`", "`files`"]):
         expected = f"expected one of {', '.join(f'`{key}`' for key in ACTIONS)}"
-        yield f"{paths.show(option_path)}: {expected}, but found {' and '.join(answers) or 'none'}"
+        yield f"{paths.show(option_path)}: {expected}, but found {' and '.join(actions) or 'none'}"
     yield from _empty_conditions(option_path, route, ("from", "method"))
+
+    # Options that depend on other options.
     if route.get("map_locations") is False and "strip_prefix" not in route:
         yield f"{paths.show(option_path, 'map_locations')}: `false` requires `strip_prefix`"
     for option, declared in declarations(RouteSettings).items():
-        if option in route and (others := declared.requires) and route.keys().isdisjoint(others):
-            expected = " or ".join(f"`{other}`" for other in others if other != "split")
+        if (
+            option in route
+            and (required_options := declared.requires)
+            and route.keys().isdisjoint(required_options)
+        ):
+            expected = " or ".join(f"`{other}`" for other in required_options if other != "split")
             yield f"{paths.show(option_path, option)}: requires {expected}"
     if "status_page" in route and route.keys().isdisjoint(("users_file", "auth", "from")):
-        shown = paths.show(option_path, "status_page")
-        yield f"{shown}: would be public; restrict it with `users_file`, `auth` or `from`"
+        where = paths.show(option_path, "status_page")
+        yield f"{where}: would be public; restrict it with `users_file`, `auth` or `from`"
     if "status_page" in route and "path_regex" in route:
         yield f"{paths.show(option_path, 'status_page')}: requires `path` in place of `path_regex`"
     for option in ("fallback", "listing"):
         if option in route and route.keys() & TARGETS != {"files"}:
             yield f"{paths.show(option_path, option)}: requires `files`, and a route without `pool`"
+
     yield from _stars(option_path, route)
     yield from _one_kind_of_place(option_path, route)
     for option in ("unless", "also"):
         for index, other in enumerate(_list(route.get(option))):
             yield from _one_kind_of_place((*option_path, option, index), _keys(other))
+
     answer = _keys(route.get("answer"))
     if answer.get("status") == HTTPStatus.NO_CONTENT and "text" in answer:
         yield f"{paths.show(option_path, 'answer', 'text')}: a 204 response has no body; remove it"
     limit = _keys(route.get("limit"))
     if (limit.get("by") == "header") != ("name" in limit):
-        shown = paths.show(option_path, "limit", "name")
-        yield f'{shown}: required with `by = "header"`, and not allowed otherwise'
+        where = paths.show(option_path, "limit", "name")
+        yield f'{where}: required with `by = "header"`, and not allowed otherwise'
     yield from _login(option_path, route)
     if _keys(route.get("cors")).get("origins") == []:
         yield f'{paths.show(option_path, "cors", "origins")}: is empty; expected an origin, or "*"'
+
     prefix = route.get("strip_prefix")
     path = str(route.get("path", ""))
     if isinstance(prefix, str) and route.keys() & TARGETS:
-        begun = f"{path.partition('*')[0].rstrip('/')}/"
-        if not begun.startswith(prefix.rstrip("/") + "/"):
-            shown = f'{paths.show(option_path, "strip_prefix")} = "{prefix}"'
-            yield f'{shown}: expected the beginning of `path`, which is "{path}"'
+        # The prefix must consist of whole segments of the path, before its first `*`.
+        fixed_path_start = f"{path.partition('*')[0].rstrip('/')}/"
+        if not fixed_path_start.startswith(prefix.rstrip("/") + "/"):
+            where = f'{paths.show(option_path, "strip_prefix")} = "{prefix}"'
+            yield f'{where}: expected the beginning of `path`, which is "{path}"'
 
 
 def _one_kind_of_place(option_path: OptionPath, table: Mapping[str, Any]) -> Iterator[str]:
+    """Check that a condition has not both `host` and `host_regex`, and likewise for `path`."""
     for option in ("host", "path"):
         if option in table and f"{option}_regex" in table:
-            shown = paths.show(option_path, f"{option}_regex")
-            yield f"{shown}: cannot be combined with `{option}`; move one of them to `also`"
+            where = paths.show(option_path, f"{option}_regex")
+            yield f"{where}: cannot be combined with `{option}`; move one of them to `also`"
 
 
 def _stars(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
     """Check that placeholders such as `{1}` refer to a `*` or a group in the path."""
-    stars = 0 if route.get("exact") else str(route.get("path", "")).count("*")
-    found = f"`path` has {stars or 'no'} `*`"
+    capture_count = 0 if route.get("exact") else str(route.get("path", "")).count("*")
+    captures_text = f"`path` has {capture_count or 'no'} `*`"
     if "path_regex" in route:
         try:
-            stars = path_expression_of(str(route["path_regex"])).groups
+            capture_count = path_expression_of(str(route["path_regex"])).groups
         except ExpressionError:
             return  # The schema reports that.
-        found = f"`path_regex` has {stars or 'no'} group{'s' * (stars != 1)}"
+        captures_text = (
+            f"`path_regex` has {capture_count or 'no'} group{'s' * (capture_count != 1)}"
+        )
     for option in ("redirect", "rewrite"):
-        named = [int(each) for each in re.findall(r"\{([1-9])\}", str(route.get(option, "")))]
-        if named and max(named) > stars:
-            shown = paths.show(option_path, option)
-            yield f"{shown}: uses {{{max(named)}}}, but {found}"
+        placeholder_numbers = [
+            int(digit) for digit in re.findall(r"\{([1-9])\}", str(route.get(option, "")))
+        ]
+        if placeholder_numbers and max(placeholder_numbers) > capture_count:
+            where = paths.show(option_path, option)
+            yield f"{where}: uses {{{max(placeholder_numbers)}}}, but {captures_text}"
     if "rewrite" in route and ("strip_prefix" in route or not route.keys() & TARGETS):
-        shown = paths.show(option_path, "rewrite")
-        yield f"{shown}: requires `pool` or `files`, and cannot be combined with `strip_prefix`"
+        where = paths.show(option_path, "rewrite")
+        yield f"{where}: requires `pool` or `files`, and cannot be combined with `strip_prefix`"
 
 
 def _empty_conditions(
     option_path: OptionPath, table: Mapping[str, Any], options: Iterable[str]
 ) -> Iterator[str]:
+    """Refuse an empty list in each of `options`; to match everything, the option is left out."""
     for option in options:
         if table.get(option) == []:
             yield f"{paths.show(option_path, option)}: is empty; to match everything, remove it"
 
 
 def _login(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
+    """Check a route's authentication, by `users_file` or by an external service (`auth`)."""
     logins = [f"`{key}`" for key in ("users_file", "auth") if key in route]
     if len(logins) > 1:
         yield (
@@ -397,8 +458,8 @@ def _login(option_path: OptionPath, route: Mapping[str, Any]) -> Iterator[str]:
         yield f"{paths.show(option_path)}: {logins[0]} has no effect with `refuse`; remove it"
     for name, value in _keys(_keys(route.get("headers")).get("set_request")).items():
         if USER in str(value) and "users_file" not in route:
-            shown = paths.show(option_path, "headers", "set_request", name)
-            yield f"{shown}: uses {USER}, which requires `users_file` in the route"
+            where = paths.show(option_path, "headers", "set_request", name)
+            yield f"{where}: uses {USER}, which requires `users_file` in the route"
 
 
 def _status_pages(document: Document) -> Iterator[str]:
@@ -423,118 +484,142 @@ def _hashed_requests(document: Document) -> Iterator[str]:
         if "hash_by" in options and (
             options.get("balance") != "rendezvous" or options.get("sticky")
         ):
-            shown = paths.show(option_path, "hash_by")
-            yield f'{shown}: requires `balance = "rendezvous"`, and a pool without `sticky` rules'
+            where = paths.show(option_path, "hash_by")
+            yield f'{where}: requires `balance = "rendezvous"`, and a pool without `sticky` rules'
 
 
 def _sticky_rules(document: Document) -> Iterator[str]:
     for option_path, rules in paths.find(document, "pool.*.sticky"):
-        seen: dict[tuple[str, ...], int] = {}
+        # The index of the first rule with each (`by`, `name`), or (`by`, `name`, `regex`).
+        index_by_signature: dict[tuple[str, ...], int] = {}
         for index, rule in enumerate(map(_keys, _list(rules))):
-            here = (*option_path, index)
-            yield from _sticky_name(here, rule.get("by"), rule.get("name"))
-            yield from _sticky_times(here, rule)
-            yield from _sticky_key(here, rule, [*map(_keys, rules[:index])])
+            rule_path = (*option_path, index)
+            yield from _sticky_name(rule_path, rule.get("by"), rule.get("name"))
+            yield from _sticky_times(rule_path, rule)
+            yield from _sticky_key(rule_path, rule, [*map(_keys, rules[:index])])
             if "domain" in rule and str(rule.get("name")).lower().startswith("__host-"):
-                shown = paths.show(here, "domain")
-                yield f"{shown}: browsers reject a `__Host-` cookie that has a domain; remove it"
+                where = paths.show(rule_path, "domain")
+                yield f"{where}: browsers reject a `__Host-` cookie that has a domain; remove it"
             if rule.get("path", "/") != "/" and str(rule.get("name")).lower().startswith("__host-"):
-                shown = paths.show(here, "path")
-                yield f"{shown}: browsers reject a `__Host-` cookie with another path than /"
+                where = paths.show(rule_path, "path")
+                yield f"{where}: browsers reject a `__Host-` cookie with another path than /"
             if rule.get("partitioned") and rule.get("same_site") != "none":
-                shown = paths.show(here, "partitioned")
-                yield f'{shown}: requires `same_site = "none"`'
-            known_by: tuple[str, ...] = (str(rule.get("by")), str(rule.get("name")))
+                where = paths.show(rule_path, "partitioned")
+                yield f'{where}: requires `same_site = "none"`'
+
+            signature: tuple[str, ...] = (str(rule.get("by")), str(rule.get("name")))
             # Rules may differ in `regex` alone, but an earlier one without it shadows them all.
-            if "regex" in rule and known_by not in seen:
-                known_by += (str(rule["regex"]),)
-            if known_by in seen:
-                first = paths.show(option_path, seen[known_by])
-                yield f"{paths.show(here)}: is never used: {first} has the same `by` and `name`"
-            seen.setdefault(known_by, index)
+            if "regex" in rule and signature not in index_by_signature:
+                signature += (str(rule["regex"]),)
+            if signature in index_by_signature:
+                first_rule = paths.show(option_path, index_by_signature[signature])
+                yield (
+                    f"{paths.show(rule_path)}: is never used: {first_rule} has the same `by` and"
+                    " `name`"
+                )
+            index_by_signature.setdefault(signature, index)
 
 
 def _old_proxies(document: Document) -> Iterator[str]:
+    """Check each `old_proxy` against the sticky rules of its pool.
+
+    That table describes the proxy which meshlb replaces, so that clients keep their backends. Its
+    `cookie` is that proxy's sticky cookie, and its `hash` is that proxy's way of hashing.
+    """
     for option_path, pool in paths.find(document, "pool.*"):
-        if not isinstance(old := _keys(pool).get("old_proxy"), Mapping):
+        if not isinstance(old_proxy := _keys(pool).get("old_proxy"), Mapping):
             continue
-        shown = paths.show(option_path, "old_proxy")
-        name = old.get("cookie")
+        where = paths.show(option_path, "old_proxy")
+        cookie_name = old_proxy.get("cookie")
         rules = _recognized_by(pool).split(", ")
-        if name is None and "hash" not in old:
-            if "key_length" in old:
-                continue
-            yield f"{shown}: expected `cookie` or `hash`, or `key_length`"
-        if old.get("hash_of", "address") != "address" and old.get("hash") != "nginx-consistent":
-            yield f'{shown}.hash_of: only for `hash = "nginx-consistent"`; remove it'
-        if old.get("hash_of") == "key":
+        if cookie_name is None and "hash" not in old_proxy:
+            if "key_length" in old_proxy:
+                continue  # This option only concerns a stick table that is loaded from HAProxy.
+            yield f"{where}: expected `cookie` or `hash`, or `key_length`"
+        if (
+            old_proxy.get("hash_of", "address") != "address"
+            and old_proxy.get("hash") != "nginx-consistent"
+        ):
+            yield f'{where}.hash_of: only for `hash = "nginx-consistent"`; remove it'
+        if old_proxy.get("hash_of") == "key":
             if all(rule.startswith(("none", "cookie ")) for rule in rules):
-                yield f"{shown}.hash_of: requires a rule in `sticky` that finds this key"
-        elif "hash" in old and not any(rule.startswith("source-ip") for rule in rules):
-            yield f'{shown}.hash: requires `{{ by = "source-ip" }}` in `sticky`'
-        if name is not None and old.get("part") in ("prefix", "suffix"):
-            if f"app-cookie {name}" not in rules:
-                yield f"{shown}.cookie: requires an `app-cookie` rule with this name in `sticky`"
-        elif name is not None and not any(rule.startswith("cookie ") for rule in rules):
-            yield f'{shown}.cookie: requires `{{ by = "cookie" }}` in `sticky`, or another `part`'
-        if f"cookie {name}" in rules:
-            yield f"{shown}.cookie: meshlb's cookie would replace it; rename that one in `sticky`"
-        if not (old.get("server") or _keys(pool).get("backend")):
-            yield f"{shown}.server: required in a pool that lists no backends"
+                yield f"{where}.hash_of: requires a rule in `sticky` that finds this key"
+        elif "hash" in old_proxy and not any(rule.startswith("source-ip") for rule in rules):
+            yield f'{where}.hash: requires `{{ by = "source-ip" }}` in `sticky`'
+
+        # `part` says which part of the old cookie names the server. If that is only a prefix or a
+        # suffix, the cookie is the application's own.
+        if cookie_name is not None and old_proxy.get("part") in ("prefix", "suffix"):
+            if f"app-cookie {cookie_name}" not in rules:
+                yield f"{where}.cookie: requires an `app-cookie` rule with this name in `sticky`"
+        elif cookie_name is not None and not any(rule.startswith("cookie ") for rule in rules):
+            yield f'{where}.cookie: requires `{{ by = "cookie" }}` in `sticky`, or another `part`'
+        if f"cookie {cookie_name}" in rules:
+            yield f"{where}.cookie: meshlb's cookie would replace it; rename that one in `sticky`"
+        if not (old_proxy.get("server") or _keys(pool).get("backend")):
+            yield f"{where}.server: required in a pool that lists no backends"
 
 
 def _sticky_name(option_path: OptionPath, by: object, name: object) -> Iterator[str]:
-    shown = paths.show(option_path, "name")
+    """Check that a sticky rule's `name` suits its kind of key, which the option `by` selects."""
+    where = paths.show(option_path, "name")
     kind = KINDS.get(str(by))
     if kind is None:
-        return
+        return  # The schema reports an unknown `by`.
     if name is None:
         if kind.default_name is None:
-            yield f"{shown}: required when `by` is {by}: the name to look for"
+            yield f"{where}: required when `by` is {by}: the name to look for"
     elif kind.names is None:
-        yield f'{shown}: not used with `by = "{by}"`; remove it'
+        yield f'{where}: not used with `by = "{by}"`; remove it'
     elif not kind.names.allow(str(name)):
-        yield f"{shown} = {show_value(name)}: expected {kind.names.expected}"
+        yield f"{where} = {show_value(name)}: expected {kind.names.expected}"
 
 
-def _sticky_key(option_path: OptionPath, rule: Document, earlier: list[Document]) -> Iterator[str]:
+def _sticky_key(
+    option_path: OptionPath, rule: Document, earlier_rules: list[Document]
+) -> Iterator[str]:
+    """Check that a sticky rule's options suit its kind of key, and the rules before it."""
     by = rule.get("by")
-    shown = paths.show(option_path)
+    where = paths.show(option_path)
     for option in rule:
         if (kinds := kinds_with(option)) and by not in kinds:
-            allowed = " or ".join(f'`by = "{each}"`' for each in kinds)
-            yield f"{shown}.{option}: only for {allowed}; remove it"
+            allowed = " or ".join(f'`by = "{allowed_by}"`' for allowed_by in kinds)
+            yield f"{where}.{option}: only for {allowed}; remove it"
     kind = KINDS.get(str(by))
     if rule.get("ignore_case") and kind is not None and not kind.is_text:
-        yield f'{shown}.ignore_case: has no effect with `by = "{by}"`; remove it'
+        yield f'{where}.ignore_case: has no effect with `by = "{by}"`; remove it'
+
     if any(
-        _key_source(r) == _key_source(rule) and _key_form(r) != _key_form(rule) for r in earlier
+        _key_source(other) == _key_source(rule) and _key_form(other) != _key_form(rule)
+        for other in earlier_rules
     ):
         yield (
-            f"{shown}: expected the same `shared` and `ignore_case` as in the earlier rule for"
+            f"{where}: expected the same `shared` and `ignore_case` as in the earlier rule for"
             f" {_key_source(rule)}, because both use the same pins"
         )
-    if "learn" in rule and any(each.get("by") == "cookie" for each in earlier):
+    if "learn" in rule and any(other.get("by") == "cookie" for other in earlier_rules):
         yield (
-            f"{shown}.learn: the `cookie` rule before it would keep each client at one backend,"
+            f"{where}.learn: the `cookie` rule before it would keep each client at one backend,"
             " whichever has issued its ids; put this rule first"
         )
+
+    # A `shared` key, such as a chat room's id, sends all of its clients to the same backend.
     if not rule.get("shared"):
         for option in sorted(rule.keys() & {"save_time", "finish_time"}):
-            yield f"{shown}.{option}: has no effect without `shared = true`; set that, or remove it"
+            yield f"{where}.{option}: has no effect without `shared = true`; set that, or remove it"
         return
     if by == "cookie":
         yield (
-            f"{shown}.shared: each client has its own cookie from meshlb; set `shared` on a rule"
+            f"{where}.shared: each client has its own cookie from meshlb; set `shared` on a rule"
             ' that finds the room, such as `by = "url-path"`'
         )
-    elif any(each.get("by") == "cookie" for each in earlier):
+    elif any(other.get("by") == "cookie" for other in earlier_rules):
         yield (
-            f"{shown}.shared: the `cookie` rule before it would keep each client at the backend of"
+            f"{where}.shared: the `cookie` rule before it would keep each client at the backend of"
             " its first key; put this rule first"
         )
     if "max_age" in rule:
-        yield f"{shown}.max_age: would move a `shared` key while its clients use it; remove it"
+        yield f"{where}.max_age: would move a `shared` key while its clients use it; remove it"
 
 
 def _sticky_times(option_path: OptionPath, rule: Mapping[str, Any]) -> Iterator[str]:
@@ -543,9 +628,9 @@ def _sticky_times(option_path: OptionPath, rule: Mapping[str, Any]) -> Iterator[
     max_age_s = _value((*option_path, "max_age"), rule["max_age"])
     ttl_s = _value((*option_path, "ttl"), rule.get("ttl", "20m"))
     if max_age_s is not None and ttl_s is not None and max_age_s < ttl_s:
-        shown = paths.show(option_path, "max_age")
+        where = paths.show(option_path, "max_age")
         ttl = rule.get("ttl", "20m, the default")
-        yield f'{shown} = "{rule["max_age"]}": expected at least `ttl`, which is {ttl}'
+        yield f'{where} = "{rule["max_age"]}": expected at least `ttl`, which is {ttl}'
 
 
 def _cluster_has_secrets(document: Document) -> Iterator[str]:
@@ -570,6 +655,7 @@ def _webhook_has_one_url(document: Document) -> Iterator[str]:
 
 
 def _cluster_can_be_reached(document: Document) -> Iterator[str]:
+    """Check that the address which other members are given is not a wildcard."""
     cluster = _keys(document.get("cluster"))
     for key in ("bind", "advertise"):
         address = _value(("cluster", key), cluster.get(key))
@@ -581,19 +667,22 @@ def _cluster_can_be_reached(document: Document) -> Iterator[str]:
 
 
 def _open_addresses_are_guarded(document: Document) -> Iterator[str]:
-    for name, option, why in (
+    """Check that an admin or Redis port on a non-loopback address has a token or a password."""
+    for table_name, credential_option, reason in (
         ("admin", "token_file", "is neither loopback nor a Unix socket"),
         ("redis", "password_file", "is not loopback"),
         ("pubsub", "password_file", "is not loopback"),
     ):
-        table = _keys(document.get(name))
-        if name != "admin":
-            yield from _empty_conditions((name,), table, ("from",))
-        address = _value((name, "bind"), table.get("bind"))
-        if not isinstance(address, Address) or option in table:
+        table = _keys(document.get(table_name))
+        if table_name != "admin":
+            yield from _empty_conditions((table_name,), table, ("from",))
+        address = _value((table_name, "bind"), table.get("bind"))
+        if not isinstance(address, Address) or credential_option in table:
             continue
         if not ipaddress.ip_address(address.host).is_loopback:
-            yield f'{name}.{option}: required, because `bind` = "{address}" {why}'
+            yield (
+                f'{table_name}.{credential_option}: required, because `bind` = "{address}" {reason}'
+            )
 
 
 def _admin_tokens(document: Document) -> Iterator[str]:
@@ -603,38 +692,46 @@ def _admin_tokens(document: Document) -> Iterator[str]:
 
 
 def _redis_has_one_table(document: Document) -> Iterator[str]:
+    """Check that only one of `[redis]` and `[pubsub]` configures the Redis port."""
     if "redis" in document and "pubsub" in document:
         yield "pubsub: cannot be combined with [redis]; move its options there, and remove [pubsub]"
 
 
 def _delegated_names(document: Document) -> Iterator[str]:
+    """Check `[dns]`, with which the nodes answer for names that a parent zone delegates."""
     table = _keys(document.get("dns"))
     for option in ("names", "nameservers"):
         if table.get(option) == []:
             yield f"dns.{option}: is empty; expected at least one name"
     if table and not table.get("addresses") and "cluster" not in document:
         yield "dns.addresses: required without [cluster]: this node's addresses for clients"
-    known = [_value(("dns", "names", 0), raw) for raw in _list(table.get("names"))]
+    delegated_names = [_value(("dns", "names", 0), raw) for raw in _list(table.get("names"))]
     for index, raw in enumerate(_list(table.get("nameservers"))):
         option_path: OptionPath = ("dns", "nameservers", index)
         server = str(_value(option_path, raw))
-        above = next((name for name in known if name and f".{server}".endswith(f".{name}")), None)
-        if above is not None:
+        enclosing_name = next(
+            (name for name in delegated_names if name and f".{server}".endswith(f".{name}")), None
+        )
+        if enclosing_name is not None:
             yield (
-                f'{paths.show(option_path)} = "{raw}": expected a name outside of "{above}", '
+                f'{paths.show(option_path)} = "{raw}": expected a name outside of '
+                f'"{enclosing_name}", '
                 "because the parent zone must hold the name server's address"
             )
 
 
 def _floating_addresses(document: Document) -> Iterator[str]:
-    """Check that no floating address is listed twice, or bound by anything but a listener."""
+    """Check that no floating address is listed twice, or bound by anything but a listener.
+
+    A floating address is a virtual IP that moves between the nodes.
+    """
     floating = set()
     for option_path, listed in paths.find(document, "cluster.addresses"):
         for index, raw in enumerate(_list(listed)):
-            here = (*option_path, index)
-            address = str(getattr(_value(here, raw), "ip", raw))
+            item_path = (*option_path, index)
+            address = str(getattr(_value(item_path, raw), "ip", raw))
             if address in floating:
-                yield f'{paths.show(here)} = "{raw}": {address} is listed twice'
+                yield f'{paths.show(item_path)} = "{raw}": {address} is listed twice'
             floating.add(address)
     for pattern in BINDS:
         for option_path, bind in paths.find(document, pattern):
@@ -649,26 +746,28 @@ def _floating_addresses(document: Document) -> Iterator[str]:
 
 def _addresses_are_unique(document: Document) -> Iterator[str]:
     bound: list[tuple[OptionPath, Address, str]] = []
-    admin = {"admin": {"bind": str(ADMIN_ADDRESS), **_keys(document.get("admin"))}}
+    # The admin API has a default address, which can collide too.
+    admin_with_default = {"admin": {"bind": str(ADMIN_ADDRESS), **_keys(document.get("admin"))}}
     for pattern in BINDS:
-        for option_path, raw in paths.find({**document, **admin}, pattern):
+        for option_path, raw in paths.find({**document, **admin_with_default}, pattern):
             address = _value(option_path, raw)
             if not isinstance(address, Address) or address.port == 0:
+                # With port 0, the kernel chooses a free port.
                 continue
             transports = _transports(document, option_path)
-            for other_option_path, other, others in bound:
-                if address.meets(other) and set(transports) & set(others):
+            for other_option_path, other_address, other_transports in bound:
+                if address.meets(other_address) and set(transports) & set(other_transports):
                     yield (
                         f'{paths.show(option_path)} = "{address}": '
                         f"{paths.show(other_option_path)} is already "
-                        f'bound to "{other}"'
+                        f'bound to "{other_address}"'
                     )
                     break
             bound.append((option_path, address, transports))
 
 
 def _transports(document: Document, option_path: OptionPath) -> str:
-    """Return the transports that `option_path` binds: `t` for TCP, `u` for UDP."""
+    """Return the transports that an option binds: "t" for TCP, "u" for UDP, "tu" for both."""
     if option_path[0] in ("cluster", "dns"):
         return "tu"
     if option_path[0] in ("admin", "redis", "pubsub"):
@@ -678,6 +777,7 @@ def _transports(document: Document, option_path: OptionPath) -> str:
 
 
 def _options_fit_the_protocol(document: Document) -> Iterator[str]:
+    """Check that each listener has only options that its `protocol` allows."""
     for option_path, listener in paths.find(document, "listener.*"):
         listener = _keys(listener)
         protocol = listener["protocol"] if listener.get("protocol") in ALL_PROTOCOLS else "http"
@@ -693,6 +793,7 @@ def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
     """Return why a listener for `protocol` refuses an option; empty if it accepts it."""
     if protocol == "forward" and declared.not_forward:
         return f"not allowed on a forward proxy: {declared.not_forward}"
+    # `elsewhere` says how the option is treated with a protocol that it is not meant for.
     is_refused = declared.elsewhere is Elsewhere.REFUSED or (
         declared.elsewhere is Elsewhere.REFUSED_IF_ON and value
     )
@@ -700,7 +801,7 @@ def _protocol_fault(declared: Declaration, protocol: str, value: object) -> str:
         return ""
     if {*ALL_PROTOCOLS} - {*declared.protocols} == {"udp"}:
         return f"not supported for UDP; {declared.advice}"
-    first, *others = (f'"{each}"' for each in declared.protocols)
+    first, *others = (f'"{name}"' for name in declared.protocols)
     return f"only for {' or '.join([f'`protocol = {first}`', *others])}; {declared.advice}"
 
 
@@ -711,18 +812,19 @@ def _forward_proxies(document: Document) -> Iterator[str]:
             continue
         yield from _forward_access(option_path, listener)
         if not (listener.get("allow") or listener.get("access")):
-            shown = paths.show(option_path, "allow")
-            yield f'{shown}: required: the allowed destinations, such as ["*.control.example:443"]'
+            where = paths.show(option_path, "allow")
+            yield f'{where}: required: the allowed destinations, such as ["*.control.example:443"]'
         if "parent_credentials_file" in listener and "parent" not in listener:
             yield f"{paths.show(option_path, 'parent_credentials_file')}: requires `parent`"
         if "parent" in listener and "parents" in listener:
             yield f"{paths.show(option_path, 'parent')}: not together with `parents`; move it there"
-        for at, parent in paths.find(listener, "parents.*"):
+        for subpath, parent in paths.find(listener, "parents.*"):
             if fault := _fault_of_parent(_keys(parent), _keys(document.get("pool"))):
-                yield f"{paths.show((*option_path, *at))}: {fault}"
+                yield f"{paths.show((*option_path, *subpath))}: {fault}"
 
 
 def _fault_of_parent(parent: Document, pools: Document) -> str:
+    """Return the fault of one parent (upstream) proxy of a forward proxy; empty if it has none."""
     if ("url" in parent) == ("pool" in parent):
         return "expected either `url` or `pool`"
     if not isinstance(name := parent.get("pool"), str):
@@ -742,25 +844,26 @@ def _fault_of_parent(parent: Document, pools: Document) -> str:
 
 
 def _forward_access(option_path: OptionPath, listener: Mapping[str, Any]) -> Iterator[str]:
+    """Check the access rules and the request limit of a forward proxy."""
     has_users = "users_file" in listener
     if _keys(listener.get("request_limit")).get("by") == "user" and not has_users:
         yield f'{paths.show(option_path, "request_limit")}: `by = "user"` requires `users_file`'
-    for at, rule in paths.find(listener, "access.*"):
+    for subpath, rule in paths.find(listener, "access.*"):
         keys = _keys(rule).keys()
         if len(keys & {"allow", "deny"}) != 1:
-            yield f"{paths.show((*option_path, *at))}: expected either `allow` or `deny`"
+            yield f"{paths.show((*option_path, *subpath))}: expected either `allow` or `deny`"
         elif "deny" in keys:
             for key in sorted(keys & {"private", "anonymous"}):
-                yield f"{paths.show((*option_path, *at), key)}: requires `allow`"
+                yield f"{paths.show((*option_path, *subpath), key)}: requires `allow`"
     for pattern in ("access.*", "access.*.unless.*", "access.*.also.*"):
-        for at, table in paths.find(listener, pattern):
+        for subpath, table in paths.find(listener, pattern):
             for key, value in _keys(table).items():
-                shown = paths.show((*option_path, *at), key)
+                where = paths.show((*option_path, *subpath), key)
                 # Removing the last user from a rule must not open it to everybody.
                 if value == [] and key not in ("not_from", "unless", "also"):
-                    yield f"{shown}: expected at least one entry; add one, or remove the rule"
+                    yield f"{where}: expected at least one entry; add one, or remove the rule"
                 elif key == "users" and not has_users:
-                    yield f"{shown}: requires `users_file` in the listener"
+                    yield f"{where}: requires `users_file` in the listener"
 
 
 def _pools_reached_by_tcp(document: Document) -> frozenset[str]:
@@ -781,7 +884,8 @@ def pools_reached_only_by_udp(document: Document) -> frozenset[str]:
 
 
 def _pools_of(listener: Any) -> frozenset[str]:
-    splits = (_keys(split) for at in SPLITS for _, split in paths.find(listener, at))
+    """Return the names of all pools that a listener refers to."""
+    splits = (_keys(split) for option in SPLITS for _, split in paths.find(listener, option))
     return frozenset(
         str(name)
         for pattern in (
@@ -796,27 +900,28 @@ def _pools_of(listener: Any) -> frozenset[str]:
 
 
 def _udp_listeners(document: Document) -> Iterator[str]:
+    """Check that the pools of UDP listeners have backends, rules and health checks for UDP."""
     reached_by_tcp = _pools_reached_by_tcp(document)
-    used = (
+    listener_and_pool_pairs = (
         (option_path, name)
         for option_path, listener in paths.find(document, "listener.*")
         if _keys(listener).get("protocol") == "udp"
         for name in sorted(_pools_of(listener))
     )
-    for option_path, name in used:
+    for option_path, name in listener_and_pool_pairs:
         pool = _keys(_keys(document.get("pool")).get(str(name)))
         health = _keys(pool.get("health"))
-        for where, address in paths.find(pool, "backend.*.address"):
+        for subpath, address in paths.find(pool, "backend.*.address"):
             if str(address).startswith("unix:"):
-                shown = paths.show(("pool", str(name), *where))
+                where = paths.show(("pool", str(name), *subpath))
                 yield (
-                    f"{shown}: {paths.show(option_path)} uses UDP, which cannot go to a Unix socket"
+                    f"{where}: {paths.show(option_path)} uses UDP, which cannot go to a Unix socket"
                 )
-        for where, rule in paths.find(pool, "sticky.*"):
+        for subpath, rule in paths.find(pool, "sticky.*"):
             if _keys(rule).get("shared") and rule.get("by") == "source-ip":
-                shown = paths.show(("pool", str(name), *where), "shared")
+                where = paths.show(("pool", str(name), *subpath), "shared")
                 yield (
-                    f"{shown}: the UDP flows of {paths.show(option_path)} cannot use it; remove it"
+                    f"{where}: the UDP flows of {paths.show(option_path)} cannot use it; remove it"
                 )
         if str(name) in reached_by_tcp:
             continue  # The backends serve TCP too, so a probe by TCP is sufficient.
@@ -828,10 +933,10 @@ def _udp_listeners(document: Document) -> Iterator[str]:
 
 
 def _health_checks(document: Document) -> Iterator[str]:
-    of_body = ("expect", "expect_regex", "reject", "reject_regex")
+    body_options = ("expect", "expect_regex", "reject", "reject_regex")
     for option_path, health in paths.find(document, "pool.*.health"):
         health = _keys(health)
-        shown = paths.show(option_path)
+        where = paths.show(option_path)
         for option in (
             "method",
             "headers",
@@ -839,72 +944,81 @@ def _health_checks(document: Document) -> Iterator[str]:
             "status",
             "drain_status",
             "standby_path",
-            *of_body,
+            *body_options,
         ):
             if option in health and "path" not in health:
-                yield f"{shown}.{option}: requires `path`; for TCP and UDP, use `step`"
-            elif option in health and option in of_body and health.get("method") == "HEAD":
-                yield f"{shown}.{option}: a response to HEAD has no body; remove `method`"
+                yield f"{where}.{option}: requires `path`; for TCP and UDP, use `step`"
+            elif option in health and option in body_options and health.get("method") == "HEAD":
+                yield f"{where}.{option}: a response to HEAD has no body; remove `method`"
         if _drains_always(option_path, health):
-            yield f"{shown}.drain_status: covers all of `status`, so no backend would get sessions"
+            yield f"{where}.drain_status: covers all of `status`, so no backend would get sessions"
         has_body = "path" in health and health.get("method") != "HEAD"
         if "standby_expect" in health and not (has_body or health.get("step")):
-            yield f"{shown}.standby_expect: requires `step`, or `path` without the method HEAD"
+            yield f"{where}.standby_expect: requires `step`, or `path` without the method HEAD"
+        # The remaining checks concern `step`, a script of what to send and what to expect.
         if not (steps := [_keys(step) for _, step in paths.find(health, "step.*")]):
             continue
         if "path" in health or health.get("protocol") == "grpc":
-            yield f"{shown}.step: not possible with `path` or gRPC; remove one of them"
+            yield f"{where}.step: not possible with `path` or gRPC; remove one of them"
         elif health.get("protocol") == "udp" and not (
             any(key.startswith("send") for key in steps[0])
             and any(key.startswith("expect") for step in steps for key in step)
         ):
-            yield f"{shown}.step: a check by UDP must send first, and must expect a response"
+            yield f"{where}.step: a check by UDP must send first, and must expect a response"
 
 
 def _drains_always(option_path: OptionPath, health: Document) -> bool:
     """Return whether every status that passes the health check also drains the backend."""
-    stated = (health.get("status", "200-399"), health.get("drain_status"))
-    if not all(texts := [_value((*option_path, "status"), each) for each in stated]):
-        return False
+    raw_values = (health.get("status", "200-399"), health.get("drain_status"))
+    texts = [_value((*option_path, "status"), raw) for raw in raw_values]
+    if not all(texts):
+        return False  # There is no `drain_status`, or the schema reports an invalid value.
     passing, draining = (set[int]().union(*status_ranges(text)) for text in texts)
     return passing <= draining
 
 
 def _http2_pools(document: Document) -> Iterator[str]:
+    """Check what conflicts with a pool's `protocol = "h2"`, and what requires it."""
     for option_path, pool in paths.find(document, "pool.*"):
         pool = _keys(pool)
-        shown = paths.show(option_path)
+        where = paths.show(option_path)
         if pool.get("protocol") != "h2":
             if _keys(pool.get("health")).get("protocol") == "grpc":
-                yield f'{shown}.health.protocol = "grpc": requires `protocol = "h2"`'
+                yield f'{where}.health.protocol = "grpc": requires `protocol = "h2"`'
             continue
-        announcing = (
+        proxy_protocol_options = (
             *paths.find(pool, "proxy_protocol"),
             *paths.find(pool, "backend.*.proxy_protocol"),
         )
-        for option, _ in announcing:
+        for option, _ in proxy_protocol_options:
             yield (
                 f'{paths.show(option_path, *option)}: not possible with `protocol = "h2"`, '
                 "where clients share connections; remove it, and use X-Forwarded-For"
             )
-        for where, listener in paths.find(document, "listener.*"):
-            kind = _keys(listener).get("protocol", "http")
-            if kind == "http" and option_path[-1] in _pools_of(
+        for listener_path, listener in paths.find(document, "listener.*"):
+            listener_protocol = _keys(listener).get("protocol", "http")
+            # `option_path[-1]` is the pool's name. An HTTP listener passes TLS through, without
+            # decrypting it, to the pools in its `sni` tables.
+            if listener_protocol == "http" and option_path[-1] in _pools_of(
                 {"sni": _list(_keys(listener).get("sni"))}
             ):
-                yield f'{shown}.protocol = "h2": remove it, as {paths.show(where)} passes TLS to it'
-            elif kind != "http" and option_path[-1] in _pools_of(listener):
                 yield (
-                    f'{shown}.protocol = "h2": remove it, because {paths.show(where)} has '
-                    f'`protocol = "{kind}"` and passes bytes on unchanged'
+                    f'{where}.protocol = "h2": remove it, as {paths.show(listener_path)} passes'
+                    " TLS to it"
+                )
+            elif listener_protocol != "http" and option_path[-1] in _pools_of(listener):
+                yield (
+                    f'{where}.protocol = "h2": remove it, because {paths.show(listener_path)} has '
+                    f'`protocol = "{listener_protocol}"` and passes bytes on unchanged'
                 )
 
 
 def _witness_has_no_clients(document: Document) -> Iterator[str]:
+    """Check that a witness, which is a member that only votes, has no ports for clients."""
     if _keys(document.get("cluster")).get("witness") is not True:
         return
     for option_path in ("listener", "redis", "pubsub", "dns", "cluster.addresses"):
-        if any(given for _, given in paths.find(document, option_path)):
+        if any(value for _, value in paths.find(document, option_path)):
             yield (
                 f"{option_path}: remove it, because a node with `cluster.witness` serves no clients"
             )

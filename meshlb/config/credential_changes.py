@@ -1,7 +1,8 @@
-"""Makes new admin tokens, Redis passwords and CAs, and says which files change with them.
+"""Makes new admin tokens, Redis passwords and CAs, and works out which files change with them.
 
 Rotating the CA, for example, changes `issuer_file`, its history, and the `ca.pem` for clients. The
-caller writes the files; `meshlb.node.config.rotations` coordinates the nodes.
+caller writes the files; `meshlb.node.config.rotations` coordinates the nodes. See
+`credential_files` for labels and histories.
 """
 
 import hmac
@@ -32,7 +33,7 @@ from meshlb.config.schema import Settings
 from meshlb.files.foreign_paths import open_to_read
 
 CA_FILE: Final = "ca.pem"
-"""The name of the file for clients, next to the `issuer_file`."""
+"""The name of the file with the CA certificates for clients, next to the `issuer_file`."""
 
 SEED_BYTES: Final = 32
 
@@ -43,42 +44,44 @@ AT_ITS_SOURCE: Final = (
 
 
 def new_credential(label: str, seed: bytes) -> bytes:
-    """Return the content of a credential's file; the same arguments give the same content."""
-    drawn = hmac.digest(seed, f"meshlb {label}".encode(), "sha256")
+    """Derive the content of a new credential's file from `seed`, deterministically."""
+    key_material = hmac.digest(seed, f"meshlb {label}".encode(), "sha256")
     if label != CA:
-        return drawn.hex().encode() + b"\n"  # It may become part of a URL.
+        return key_material.hex().encode() + b"\n"  # Hexadecimal, as it may become part of a URL.
     from meshlb.config.certificates.issuer import new_authority  # Large, and rarely needed.
 
-    made = new_authority(drawn)
-    return made.chain + made.key
+    authority = new_authority(key_material)
+    return authority.chain + authority.key
 
 
-def why_irreplaceable(config: Path, settings: Settings, file: CredentialFile) -> str:
-    """Return why meshlb must leave a credential alone, and what to do; empty if it need not."""
+def why_irreplaceable(config_path: Path, settings: Settings, file: CredentialFile) -> str:
+    """Return why meshlb must not rotate a credential, and what to do; empty if it may."""
     path = file.path
-    folder = config.absolute().parent
+    folder = config_path.absolute().parent
     if _is_provided(path):
         return f"{path} is read-only or a mount: {AT_ITS_SOURCE}"
     if place_of(str(path), Path(os.path.normpath(folder))) is None:
         return f"{path} is outside of {folder}: move it there, or {AT_ITS_SOURCE}"
-    uses = [label for label, each in credential_paths(settings) if each == path]
-    if len(uses) > 1:
-        return f"{path} is the file of {' and '.join(uses)}: give each a file of its own"
+    labels = [label for label, other_path in credential_paths(settings) if other_path == path]
+    if len(labels) > 1:
+        return f"{path} is the file of {' and '.join(labels)}: give each a file of its own"
     if file.label != CA:
         return ""
+
+    # The remaining obstacles apply only to a CA.
     if sum(label == CA for label, _ in credential_paths(settings)) > 1:
         return "the admin API and the Redis port have different CAs: give both one `issuer_file`"
     if not _own_cas(path, file.content):
         return (
             f"{path} has a CA that meshlb has not made: get a new one from its owner, and push it"
         )
-    public = path.with_name(CA_FILE)
+    ca_path = path.with_name(CA_FILE)
     for table in tables_of(settings):
         for option in ("ca", "client_ca"):
-            if (named := getattr(table, option, None)) in (path, public):
-                return f"`{option}` names {named} too: let it name a copy of {CA_FILE}"
-    if os.path.lexists(public) and not _own_cas(public, _content(public)):
-        return f"{public} has a CA that meshlb has not made: give that file another name"
+            if (option_file := getattr(table, option, None)) in (path, ca_path):
+                return f"`{option}` names {option_file} too: let it name a copy of {CA_FILE}"
+    if os.path.lexists(ca_path) and not _own_cas(ca_path, _content(ca_path)):
+        return f"{ca_path} has a CA that meshlb has not made: give that file another name"
     return ""
 
 
@@ -105,100 +108,126 @@ def _own_cas(path: Path, content: bytes) -> list[bytes]:
 
 
 def changed_files(
-    before: CredentialFile, after: CredentialFile, coming: bytes = b""
+    before: CredentialFile, after: CredentialFile, next_ca: bytes = b""
 ) -> dict[Path, NewFile]:
-    """Return the files that change `before` into `after`; `ca.pem` also gets the CA `coming`.
+    """Return the files to write in order to change the credential `before` into `after`.
+
+    `next_ca` is the content of a CA that is about to be used, if any. It is added to the clients'
+    `ca.pem` in advance.
 
     Raises:
-        ValueError, OSError: one of them cannot keep its owner, or cannot be found.
+        ValueError, OSError: a file cannot keep its owner, or cannot be found.
     """
     path = after.path
     files = dict[Path, NewFile]()
     if after != before:
         files[history_path(path)] = _like(path, history_content(after.history))
         files[path] = _like(path, after.content)
+
     if after.label == CA:
-        public = path.with_name(CA_FILE)
-        wanted = _own_cas(path, after.content) + _own_cas(path, coming)
-        if not os.path.lexists(public):
-            if files or coming:
-                files[public] = _like(path, b"".join(wanted))._replace(mode=0o644)
-        elif files or not set(wanted).issubset(_own_cas(public, _content(public))):
-            files[public] = _like(public, b"".join(wanted))
+        ca_path = path.with_name(CA_FILE)
+        wanted_cas = _own_cas(path, after.content) + _own_cas(path, next_ca)
+        if not os.path.lexists(ca_path):
+            if files or next_ca:
+                files[ca_path] = _like(path, b"".join(wanted_cas))._replace(mode=0o644)
+        elif files or not set(wanted_cas).issubset(_own_cas(ca_path, _content(ca_path))):
+            files[ca_path] = _like(ca_path, b"".join(wanted_cas))
     return files
 
 
 def _like(path: Path, content: bytes) -> NewFile:
-    """Return a new file that all readers of `path` can read; `ValueError` if that needs root."""
-    about = path.stat()
-    user = os.geteuid()
-    mode = about.st_mode & 0o777
-    if user == 0:
-        return NewFile(content, mode, (about.st_uid, about.st_gid))
-    if about.st_uid in (0, user) and about.st_gid in (os.getegid(), *os.getgroups()):
-        return NewFile(content, mode, (user, about.st_gid))
-    if mode & 0o004 or (about.st_uid == user and (about.st_gid == 0 or not mode & 0o040)):
+    """Return a new file with `content` that all readers of `path` can read.
+
+    Raises:
+        ValueError: only root could give the file the owner or group that this needs.
+    """
+    status = path.stat()
+    uid = os.geteuid()
+    mode = status.st_mode & 0o777
+    if uid == 0:
+        return NewFile(content, mode, (status.st_uid, status.st_gid))
+    # The group can be kept. If the owner was root, root can still read the file.
+    if status.st_uid in (0, uid) and status.st_gid in (os.getegid(), *os.getgroups()):
+        return NewFile(content, mode, (uid, status.st_gid))
+    # The group cannot be kept, or the owner cannot. That is harmless if everybody may read the file
+    # (0o004), or if it is ours and its group is root's or may not read it (0o040).
+    if mode & 0o004 or (status.st_uid == uid and (status.st_gid == 0 or not mode & 0o040)):
         return NewFile(content, mode)
     raise ValueError(
         f"{path} belongs to another user or group, which could not read the new file: give them a"
-        f" copy, and run `chown {user}:{os.getegid()} {path}`"
+        f" copy, and run `chown {uid}:{os.getegid()} {path}`"
     )
 
 
 def after_theft(
     config: Path, settings: Settings, seed: bytes, *, replaces_code: bool = False
 ) -> tuple[dict[Path, NewFile], list[str]]:
-    """Return the files that replace all credentials at once, and a line about each credential.
+    """Return the files that replace all credentials after a theft, and a report line for each one.
 
-    Machines with the same `seed` derive the same credentials, so none is sent. Tokens that differed
-    between machines still differ. A second call with that seed changes nothing.
+    `meshlb keys rotate --stolen` derives `seed` from a code that the operator gives to each
+    machine. Machines with the same `seed` derive the same credentials, so none has to be sent.
+    Tokens that differed between machines still differ. A second call with that seed changes
+    nothing.
 
-    Set `replaces_code` if the files were derived from an earlier seed that some machines never got.
+    Set `replaces_code` if the files were derived from an earlier code that some machines never got.
     Each new token is then derived from the stolen token, as on those machines.
 
     Raises:
         ValueError: a file cannot be read.
     """
     files = dict[Path, NewFile]()
-    lines = []
-    for label, named in credential_paths(settings):
-        path = Path(str(named))
+    report = []
+    for label, configured_path in credential_paths(settings):
+        path = Path(str(configured_path))
         before = CredentialFile(label, path, read_content(path, open_to_read), read_history(path))
         if why := why_irreplaceable(config, settings, before):
-            lines.append(f"{label}: NOT replaced, because {why}")
+            report.append(f"{label}: NOT replaced, because {why}")
             continue
         try:
             files |= changed_files(before, _derived(before, seed, replaces_code=replaces_code))
         except OSError as error:
             raise ValueError(f"{error.filename}: {error.strerror}") from None
-        lines.append(f"{label}: the new one is in {file_for_clients(before)}")
-    return files, lines
+        report.append(f"{label}: the new one is in {file_for_clients(before)}")
+    return files, report
 
 
 def _derived(file: CredentialFile, seed: bytes, *, replaces_code: bool) -> CredentialFile:
+    """Return `file` with the credential that `seed` derives, and with all earlier ones revoked."""
+
     def successor_of(old: bytes) -> bytes:
+        # A token also depends on the old token's digest, so that different tokens stay different.
         return new_credential(file.label, seed + old if file.label.startswith(TOKEN) else seed)
 
-    if any(digest_of(successor_of(each.old)) == each.new for each in file.history):
+    # The history shows that this seed has been applied before.
+    if any(digest_of(successor_of(rotation.old)) == rotation.new for rotation in file.history):
         return file
-    stolen = file.digest
-    if replaces_code:
-        stolen = next((each.old for each in file.history if each.new == file.digest), stolen)
-    content = successor_of(stolen)
+
+    stolen_digest = file.digest
+    if replaces_code:  # The stolen credential is the predecessor of the current one.
+        stolen_digest = next(
+            (rotation.old for rotation in file.history if rotation.new == file.digest),
+            stolen_digest,
+        )
+    content = successor_of(stolen_digest)
     if digest_of(content) == file.digest:
         return file
-    ended = [each._replace(is_finished=True) for each in file.history]
-    ended += [Replacement(old, digest_of(content), True) for old in (stolen, file.digest)]
-    return with_history(replace(file, content=content), ended)
+
+    finished = [rotation._replace(is_finished=True) for rotation in file.history]
+    finished += [
+        Replacement(old, digest_of(content), is_finished=True)
+        for old in (stolen_digest, file.digest)
+    ]
+    return with_history(replace(file, content=content), finished)
 
 
 def with_history(file: CredentialFile, more: Sequence[Replacement]) -> CredentialFile:
-    """Add replacements to a file's history; a finished one never goes back to `overlap`."""
-    known = {each[:2]: each for each in file.history}
-    for each in more:
-        if each.is_finished or each[:2] not in known:
-            known[each[:2]] = each
-    return replace(file, history=tuple(known.values())[-HISTORY_MAX:])
+    """Return `file` with `more` added to its history; a finished rotation stays finished."""
+    # The key of a rotation is its (old, new) pair of digests.
+    by_digests = {rotation[:2]: rotation for rotation in file.history}
+    for rotation in more:
+        if rotation.is_finished or rotation[:2] not in by_digests:
+            by_digests[rotation[:2]] = rotation
+    return replace(file, history=tuple(by_digests.values())[-HISTORY_MAX:])
 
 
 def file_for_clients(file: CredentialFile) -> Path:

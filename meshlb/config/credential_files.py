@@ -1,8 +1,8 @@
-"""The files of admin tokens, the Redis password and the CA, and what each has contained before.
+"""The files of admin tokens, the Redis password and the CA, and the history of their rotations.
 
-A file holds only the present credential, so releases up to 0.4.1 and other programs can read it.
-`FILE.replaced` has a line for each rotation: the old and the new SHA-256, then `overlap` while the
-old credential still works, or `finished` once it is revoked for good.
+A file holds only the current credential, so releases up to 0.4.1 and other programs can read it.
+Its history is in `FILE.replaced`, with a line for each rotation: the old and the new SHA-256, then
+`overlap` while the old credential still works, or `finished` once it is revoked for good.
 """
 
 import hashlib
@@ -22,13 +22,23 @@ from meshlb.text.saved_files import text_of
 TOKEN: Final = "token"
 PASSWORD: Final = "redis-password"
 CA: Final = "ca"
-"""The labels of credentials, as `meshlb keys rotate` takes them; a named token is `token NAME`."""
+"""The labels of credentials, as `meshlb keys rotate` accepts them.
+
+The label of a token in `admin.tokens` is `token NAME`.
+"""
 
 HISTORY_MAX: Final = 256
-"""How many rotations the history keeps. An older credential is taken for a node's own."""
+"""The most rotations that a history keeps.
+
+A credential from before these is not recognised as replaced, and is taken for one that was set on
+this node alone.
+"""
 
 REVOKED_FILE: Final = "revoked"
-"""The file in `data_dir` that lists revoked credentials, as a tool may delete their histories."""
+"""The name of the file in `data_dir` that lists revoked credentials.
+
+It is needed in addition to the histories, because a tool may delete those.
+"""
 
 _SUFFIX: Final = ".replaced"
 _HEADING: Final = "# Written by `meshlb keys rotate`: the SHA-256 of each old and new credential.\n"
@@ -36,17 +46,17 @@ _line = re.compile(r"(?m)^([0-9a-f]{64}) ([0-9a-f]{64}) (finished|overlap)\b")
 
 
 class Replacement(NamedTuple):
-    """The digests of a credential and of its successor."""
+    """One rotation in a history: the digests of the old credential and of its successor."""
 
     old: bytes
     new: bytes
     is_finished: bool
-    """False while the old one still works."""
+    """Whether the old credential is revoked; False during the overlap, in which both work."""
 
 
 @dataclass(frozen=True, slots=True)
 class CredentialFile:
-    """The file of a credential, as it was read."""
+    """The file of a credential, as it was read, with the history of its rotations."""
 
     label: str
     path: Path
@@ -55,25 +65,37 @@ class CredentialFile:
 
     @classmethod
     def read(cls, label: str, path: Path) -> Self:
-        """Read a file, also through a `KeptPath` or `DraftPath`; raise `ValueError` on failure."""
+        """Read a credential's file and its history; raise `ValueError` if the file is unreadable.
+
+        If `path` is a `KeptPath` or a `DraftPath`, the content is what that path stands for. The
+        result has a plain path.
+        """
         return cls(label, Path(str(path)), read_content(path), read_history(path))
 
     @property
     def digest(self) -> bytes:
-        """The digest of the present credential."""
+        """The digest of the current credential."""
         return digest_of(self.content)
 
     @property
     def kind(self) -> str:
-        """The label without the name of a token."""
+        """The kind of credential: `TOKEN`, `PASSWORD` or `CA`, without the name of a token."""
         return self.label.partition(" ")[0]
 
     @property
     def earlier(self) -> bytes | None:
-        """The digest of the old credential during an overlap; editing the file ends the overlap."""
+        """The digest of the previous credential if it still works; otherwise None.
+
+        Editing the file ends this overlap, since no rotation then leads to the current digest.
+        """
         digest = self.digest
         return next(
-            (it.old for it in self.history if it.new == digest and not it.is_finished), None
+            (
+                rotation.old
+                for rotation in self.history
+                if rotation.new == digest and not rotation.is_finished
+            ),
+            None,
         )
 
 
@@ -83,15 +105,15 @@ def credential_paths(settings: Settings) -> Iterator[tuple[str, Path]]:
     redis = settings.redis_clients
     if admin.token_file is not None:
         yield TOKEN, admin.token_file
-    yield from ((f"{TOKEN} {each.name}", each.token_file) for each in admin.tokens)
+    yield from ((f"{TOKEN} {token.name}", token.token_file) for token in admin.tokens)
     if redis is not None and redis.password_file is not None:
         yield PASSWORD, redis.password_file
-    issuers = (port.tls.issuer_file for port in (admin, redis) if port and port.tls)
-    yield from ((CA, each) for each in dict.fromkeys(filter(None, issuers)))
+    issuer_files = (port.tls.issuer_file for port in (admin, redis) if port and port.tls)
+    yield from ((CA, path) for path in dict.fromkeys(filter(None, issuer_files)))
 
 
 def normalized(content: bytes) -> bytes:
-    """Return a credential without what editors add: a byte order mark, CRs, and space around it."""
+    """Return a credential without what editors add: a BOM, CRs and surrounding white space."""
     with suppress(ValueError):
         content = text_of(Path(), content).encode()
     return content.replace(b"\r", b"").strip()
@@ -130,23 +152,31 @@ def history_content(history: Iterable[Replacement]) -> bytes:
 
 def was_replaced(path: Path, content: bytes) -> bool:
     """Return whether `content` is a credential that a rotation has replaced in `path`."""
-    replaced = {each.old for each in read_history(path)}
-    return bool(replaced) and digest_of(content) in replaced
+    replaced_digests = {rotation.old for rotation in read_history(path)}
+    return bool(replaced_digests) and digest_of(content) in replaced_digests
 
 
 def read_revoked(files: Sequence[CredentialFile]) -> frozenset[tuple[str, bytes]]:
     """Return the kind and the digest of each revoked credential.
 
-    A credential may return in another file, so all histories in the folders of `files` are read.
-    Kinds are kept apart, so that rotating a token does not end a password that equals it.
+    A revoked credential may reappear under another file name, so all histories in the folders of
+    `files` are read. Kinds are kept apart, so that rotating a token does not revoke a password that
+    equals it.
     """
-    histories = [(each.kind, each.history) for each in files]
-    paths = {each.path for each in files}
-    kinds = {each.kind for each in files}
+    histories = [(file.kind, file.history) for file in files]
+    paths = {file.path for file in files}
+    kinds = {file.kind for file in files}
     for folder in {path.parent for path in paths}:
-        for unused in {each.with_suffix("") for each in folder.glob(f"*{_SUFFIX}")} - paths:
-            histories += [(kind, read_history(unused)) for kind in kinds]
-    return frozenset((kind, it.old) for kind, each in histories for it in each if it.is_finished)
+        paths_with_history = {history.with_suffix("") for history in folder.glob(f"*{_SUFFIX}")}
+        # The kind of a file that is not among `files` is unknown, so its history counts for all.
+        for other_path in paths_with_history - paths:
+            histories += [(kind, read_history(other_path)) for kind in kinds]
+    return frozenset(
+        (kind, rotation.old)
+        for kind, history in histories
+        for rotation in history
+        if rotation.is_finished
+    )
 
 
 def pack_revoked(revoked: Iterable[tuple[str, bytes]]) -> bytes:
@@ -155,7 +185,7 @@ def pack_revoked(revoked: Iterable[tuple[str, bytes]]) -> bytes:
 
 
 def saved_revoked(settings: Settings) -> frozenset[tuple[str, bytes]]:
-    """Return what the node has saved in `REVOKED_FILE`, as far as it can be read."""
+    """Return the (kind, digest) pairs in `REVOKED_FILE`, as far as it can be read."""
     text = ""
     if settings.node.data_dir is not None:
         with suppress(ValueError):
@@ -166,11 +196,14 @@ def saved_revoked(settings: Settings) -> frozenset[tuple[str, bytes]]:
 
 
 def known_revoked(settings: Settings) -> frozenset[tuple[str, bytes]]:
-    """Return the revoked credentials for a command, which may be unable to read some files."""
+    """Return the (kind, digest) pairs that the histories or `REVOKED_FILE` list as revoked.
+
+    This is for commands, which may be unable to read some of the files and skip these.
+    """
     files = []
-    for each in credential_paths(settings):
+    for label_and_path in credential_paths(settings):
         with suppress(ValueError):
-            files.append(CredentialFile.read(*each))
+            files.append(CredentialFile.read(*label_and_path))
     return read_revoked(files) | saved_revoked(settings)
 
 

@@ -1,7 +1,8 @@
 """Keeps `node.dns_command`, the only option that runs a program, under the machine's control.
 
 The right to push a configuration or to invite a node must not become the right to run code. So only
-a node's `own_file` may name the program, and a push cannot overwrite it, even by a log.
+a node's `own_file`, which pushes do not replace, may name the program. A push cannot overwrite that
+file or the program, not even by directing an access log into them.
 """
 
 import os
@@ -20,7 +21,10 @@ from meshlb.text.saved_files import text_of
 OPTION: Final = "node.dns_command"
 
 CODE_ENDINGS: Final = (".py", ".pyc", ".pth", ".so", "pyvenv.cfg")
-"""Files that Python loads; meshlb may be installed, or started, in the configuration's folder."""
+"""The endings of files that Python loads.
+
+A push must not write these, as meshlb may be installed or started in the configuration's folder.
+"""
 
 LOG_ENDINGS: Final = (".log", "_log", "-log", ".jsonl", ".ndjson")
 
@@ -37,7 +41,7 @@ def refuse_in_common(document: Mapping[str, Any]) -> None:
 
 
 def faults(document: Mapping[str, Any], directory: Path) -> Iterator[str]:
-    """Yield a fault if the program is in a place to which pushes write."""
+    """Yield a fault if the program is in the configuration's directory, to which pushes write."""
     for _, raw in paths.find(document, OPTION):
         if not isinstance(raw, str) or "\0" in raw:
             continue  # The schema refuses it.
@@ -48,10 +52,17 @@ def faults(document: Mapping[str, Any], directory: Path) -> Iterator[str]:
             )
 
 
-def check_push(before: Settings, after: Settings, config: Path, written: Iterable[Path]) -> None:
+def check_push(
+    before: Settings, after: Settings, config_path: Path, written: Iterable[Path]
+) -> None:
     """Raise `ConfigError` if a push would change which program runs, or what it does.
 
     A push can name another `own_file`, bring files, and direct access logs into files.
+
+    Args:
+        before, after: the settings in force, and those of the push.
+        config_path: the path of the main configuration file.
+        written: the other files that the push brings.
     """
     program = before.node.dns_command
     if str(after.node.dns_command) != str(program):
@@ -61,48 +72,87 @@ def check_push(before: Settings, after: Settings, config: Path, written: Iterabl
                 " run `meshlb reload` there, and push again"
             ]
         )
-    former = before.node.own_file
-    own = after.node.own_file
-    if own is not None and str(own) != str(former) and not _is_harmless(own):
+
+    old_own_file = before.node.own_file
+    new_own_file = after.node.own_file
+    if (
+        new_own_file is not None
+        and str(new_own_file) != str(old_own_file)
+        and not _is_harmless(new_own_file)
+    ):
         raise ConfigError(
-            [f"node.own_file: expected {own} to be a file on that node, without `{OPTION}`"]
+            [
+                f"node.own_file: expected {new_own_file} to be a file on that node,"
+                f" without `{OPTION}`"
+            ]
         )
-    brought = set(map(_real, written))
-    deciding = {_real(each) for each in (config, former, own, program) if each is not None}
-    for path in sorted({*_access_logs(before), *_access_logs(after), *brought}):
-        # A forged journal (see `drafts`) could rename any file to the `own_file`.
-        is_special = path.name.endswith((*LEFT_OVER, *CODE_ENDINGS))
-        if path in deciding or is_special or path.parent == _real(Path(sys.executable).parent):
+
+    pushed_files = set(map(_real, written))
+    # The files that decide which program runs, and what it does.
+    protected_files = {
+        _real(file)
+        for file in (config_path, old_own_file, new_own_file, program)
+        if file is not None
+    }
+    for path in sorted({*_access_logs(before), *_access_logs(after), *pushed_files}):
+        # Besides code, this protects the drafts and journals with which files are replaced (see
+        # `drafts`): a forged journal could rename any file to the `own_file`.
+        has_reserved_ending = path.name.endswith((*LEFT_OVER, *CODE_ENDINGS))
+        if (
+            path in protected_files
+            or has_reserved_ending
+            or path.parent == _real(Path(sys.executable).parent)
+        ):
             raise ConfigError(
                 [f"{path}: writing to this file could alter what the node runs; name another file"]
             )
-    _refuse_damage(before, after, _real(config.parent), brought)
+    _refuse_damage(before, after, _real(config_path.parent), pushed_files)
 
 
-def _refuse_damage(before: Settings, after: Settings, folder: Path, brought: set[Path]) -> None:
+def _refuse_damage(
+    before: Settings, after: Settings, config_folder: Path, pushed_files: set[Path]
+) -> None:
     """Raise `ConfigError` if a push would write to a file that has another purpose."""
-    logs = set(_access_logs(after)) - set(_access_logs(before))
-    logs -= {_real(Path("/dev", name)) for name in ("stdout", "stderr")}
-    for path in sorted(logs):
-        is_used = os.path.isfile(path) and os.path.getsize(path) > 0
-        is_settings = path.suffix == ".toml" or path.name.startswith(".")
+    new_logs = set(_access_logs(after)) - set(_access_logs(before))
+    new_logs -= {_real(Path("/dev", name)) for name in ("stdout", "stderr")}
+    for path in sorted(new_logs):
+        has_content = os.path.isfile(path) and os.path.getsize(path) > 0
+        looks_like_config = path.suffix == ".toml" or path.name.startswith(".")
         # Ignore the configuration's own folder and its parents: their names prove nothing.
-        folders = {each.name for each in path.parents if not folder.is_relative_to(each)}
-        is_hidden = any(name.startswith(".") for name in folders)
-        is_log = path.name.endswith(LOG_ENDINGS) or not folders.isdisjoint(("log", "logs"))
-        if path in brought or is_settings or ((is_used or is_hidden) and not is_log):
+        folder_names = {
+            parent.name for parent in path.parents if not config_folder.is_relative_to(parent)
+        }
+        is_in_hidden_folder = any(name.startswith(".") for name in folder_names)
+        looks_like_log = path.name.endswith(LOG_ENDINGS) or not folder_names.isdisjoint(
+            ("log", "logs")
+        )
+        if (
+            path in pushed_files
+            or looks_like_config
+            or ((has_content or is_in_hidden_folder) and not looks_like_log)
+        ):
             raise ConfigError(
                 [f"{path}: an access log could damage this file; use a name that ends in .log"]
             )
-    kept = before.node.data_dir, before.cluster.secrets_file if before.cluster else None
-    for path in sorted(brought | {each for each in logs if not each.name.endswith(LOG_ENDINGS)}):
-        for own in map(_real, filter(None, kept)):
-            if path.is_relative_to(own) and not folder.is_relative_to(own):
-                raise ConfigError([f"{path}: a push cannot write to {own}; name another file"])
+
+    # Keep pushes out of the data directory and the secrets file. The exceptions are logs with a
+    # log's ending, and a data directory that contains the configuration's folder.
+    protected_paths = before.node.data_dir, before.cluster.secrets_file if before.cluster else None
+    for path in sorted(
+        pushed_files | {log for log in new_logs if not log.name.endswith(LOG_ENDINGS)}
+    ):
+        for protected in map(_real, filter(None, protected_paths)):
+            if path.is_relative_to(protected) and not config_folder.is_relative_to(protected):
+                raise ConfigError(
+                    [f"{path}: a push cannot write to {protected}; name another file"]
+                )
 
 
 def _is_harmless(own_file: Path) -> bool:
-    """Return whether the file on disk names no program; a draft of it may never be committed."""
+    """Return whether an `own_file` exists on disk, and does not set `node.dns_command`.
+
+    A staged new content of the file is ignored, because it may never be committed.
+    """
     path = _real(own_file)
     try:
         text = text_of(path, path.read_bytes())
@@ -125,4 +175,5 @@ def _access_logs(settings: Settings) -> Iterator[Path]:
 
 
 def _real(path: Path) -> Path:
-    return Path(os.path.realpath(str(path)))  # A `DraftPath` itself would lead to its draft.
+    # Without `str`, a `DraftPath` would resolve to its staged draft and not to the file.
+    return Path(os.path.realpath(str(path)))

@@ -1,9 +1,11 @@
-"""Replaces several files together: all of them, or none.
+"""Replaces several files atomically: all of them, or none.
 
 A crash must not leave a new certificate with the old key. So each new content is first written to a
-hidden *draft* next to its file, which proves that the disk has room, and can be checked through a
-`DraftPath`. `commit` then writes a journal and renames the drafts; `recover` finishes after a
-crash.
+draft, a hidden temporary file next to its target. That proves that the disk has enough space, and
+lets the caller validate the new files through a `DraftPath`. `commit` then writes a journal and
+renames the drafts. After a crash, `recover` finishes the renames that the journal lists.
+
+For example, the draft of `key.pem` is `.key.pem.1a2b3c4d.meshlb-new`.
 """
 
 import json
@@ -17,11 +19,12 @@ from typing import Final, NamedTuple
 from meshlb.files.foreign_paths import is_trusted, open_to_read, target_to_write
 
 NEW: Final = ".meshlb-new"
+"""The ending of every draft's name."""
 DRAFT: Final = f".{os.urandom(4).hex()}{NEW}"
-"""All drafts end in `NEW`. This process's end in `DRAFT`, which tells them from leftovers."""
+"""The ending of this process's drafts. Its random part tells them from leftovers of others."""
 
 GONE: Final = f".gone{DRAFT}"
-"""The suffix of an empty marker, which says that its file will be renamed (see `SetAside`)."""
+"""The ending of an empty marker file, which says that a file will be renamed (`SetAside`)."""
 
 JOURNAL: Final = ".meshlb-files"
 """The ending of the journal's name; it lists which drafts are about to replace which files."""
@@ -39,21 +42,28 @@ class NewFile(NamedTuple):
     content: bytes
     mode: int | None = None
     owner: tuple[int, int] | None = None
-    """The user and the group; None: the system's defaults, as for the mode."""
+    """The user and group ids. For this and for `mode`, None means the system's default."""
 
     @classmethod
     def in_place_of(cls, path: Path, content: bytes, *, mode: int | None = None) -> "NewFile":
-        """Return a `NewFile` with the mode and owner of `path`, or with `mode` if it is missing."""
+        """Return a `NewFile` with the mode and owner of `path`.
+
+        If `path` does not exist, the new file gets `mode` and the default owner.
+        """
         try:
-            about = path.stat()
+            status = path.stat()
         except FileNotFoundError:
             return cls(content, mode)
-        # No setuid bit: for a moment, `path` may have been another user's link to a program.
-        return cls(content, about.st_mode & 0o777, (about.st_uid, about.st_gid))
+        # The setuid bit is dropped: when it was examined, `path` may have been another user's link
+        # to a setuid program.
+        return cls(content, status.st_mode & 0o777, (status.st_uid, status.st_gid))
 
 
 class SetAside(NamedTuple):
-    """A new name for a file in its folder. A link is renamed itself, and its target stays."""
+    """A change that renames a file within its folder, instead of giving it new content.
+
+    A symbolic link is renamed itself, and its target stays.
+    """
 
     to: Path
 
@@ -62,7 +72,7 @@ FileChange = NewFile | SetAside
 
 
 class DraftPath(PosixPath):
-    """A path that is read as its draft, while there is one.
+    """A path that shows its file as it will be after the commit: it opens the draft, if any.
 
     Paths that are derived from it, such as its parent and the files below, behave in the same way.
     """
@@ -70,29 +80,39 @@ class DraftPath(PosixPath):
     __slots__ = ()
 
     def __fspath__(self) -> str:
-        """Return the path of the content."""
-        place = str(self)
-        target = os.path.realpath(place)
+        """Return the path of the file's draft if it has one, and otherwise its own path."""
+        plain_path = str(self)
+        target = os.path.realpath(plain_path)
         draft = _beside(target, DRAFT)
-        # A file that will be set aside has no draft, so it already seems to be missing.
-        return draft if os.path.lexists(draft) or os.path.lexists(_beside(target, GONE)) else place
+        # For a file that will be set aside, this returns a draft that does not exist. So the file
+        # already seems to be missing.
+        return (
+            draft
+            if os.path.lexists(draft) or os.path.lexists(_beside(target, GONE))
+            else plain_path
+        )
 
 
 def names_in_folder(folder: Path) -> set[str]:
-    """Return the names in a folder, or raise `OSError`; for a `DraftPath`, its future names."""
+    """Return the names in a folder, or raise `OSError`.
+
+    For a `DraftPath`, files that only have a draft are added, and files that will be set aside are
+    left out.
+    """
     names = set(os.listdir(folder))
     if not isinstance(folder, DraftPath):
         return names
-    marks = {name for name in names if name.endswith(GONE)}
-    new = {name[1:].removesuffix(DRAFT) for name in names - marks if name.endswith(DRAFT)}
-    return (names | new) - {name[1:].removesuffix(GONE) for name in marks}
+    markers = {name for name in names if name.endswith(GONE)}
+    # `name[1:]` removes the dot that hides a draft or a marker.
+    drafted = {name[1:].removesuffix(DRAFT) for name in names - markers if name.endswith(DRAFT)}
+    return (names | drafted) - {name[1:].removesuffix(GONE) for name in markers}
 
 
 class Drafts:
-    """The drafts of some files; see `drafts`."""
+    """A set of file changes that are staged as drafts and committed together; see `drafts`."""
 
     def __init__(self, first: Path, files: Mapping[Path, FileChange]) -> None:
-        """Prepare to change `files`; the journal will be written next to `first`."""
+        """Prepare to change `files`; the journal will be written next to the file `first`."""
         self._first = first.absolute()
         self._files = files
         self._folders: list[Path] = []
@@ -100,44 +120,51 @@ class Drafts:
         self._places: dict[str, str] = {}
         """The file that each draft replaces. Links are followed only once, as they may change."""
         self._set_aside: dict[str, str] = {}
+        """The new path of each file that will be set aside."""
 
     def __bool__(self) -> bool:
         return bool(self._files)
 
     def write(self) -> None:
-        """Write all drafts, and create missing folders below that of the first file.
+        """Write all drafts. Missing folders are created, if they are below the journal's folder.
 
         Raises:
-            OSError: one of them cannot be written; the error has its path.
+            OSError: a draft cannot be written; the error has the path of its target.
         """
-        for path, new in self._files.items():
+        for path, change in self._files.items():
             try:
-                if isinstance(new, SetAside):
-                    self._set_aside[str(path)] = str(new.to)
+                if isinstance(change, SetAside):
+                    self._set_aside[str(path)] = str(change.to)
                     write_new(Path(_beside(str(path), GONE)), NewFile(b""))
                     continue
-                self._make_folder(path.parent, new.owner)
-                place = target_to_write(path)
-                draft = Path(_beside(place, DRAFT))
-                self._places[str(draft)] = place
-                for left in draft.parent.glob(f"{escape(draft.name.removesuffix(DRAFT))}.*{NEW}"):
-                    if str(left) not in self._places:  # The glob for `token` finds `token.old` too.
-                        left.unlink(missing_ok=True)
-                write_new(draft, new)
+
+                self._make_folder(path.parent, change.owner)
+                target = target_to_write(path)
+                draft = Path(_beside(target, DRAFT))
+                self._places[str(draft)] = target
+                # Remove the drafts of this file that other processes have left behind. Spare our
+                # own: the glob for `token` also finds the draft of `token.old`.
+                for leftover in draft.parent.glob(
+                    f"{escape(draft.name.removesuffix(DRAFT))}.*{NEW}"
+                ):
+                    if str(leftover) not in self._places:
+                        leftover.unlink(missing_ok=True)
+                write_new(draft, change)
             except OSError as error:
                 error.filename = str(path)
                 raise
 
     def _make_folder(self, folder: Path, owner: tuple[int, int] | None) -> None:
+        """Create `folder` and its missing parents, if it is below the journal's folder."""
         if self._first.parent in folder.parents and not folder.exists():
             self._make_folder(folder.parent, owner)
-            target_to_write(folder)
+            target_to_write(folder)  # Called for its check: it raises if a link is not safe.
             folder.mkdir(mode=FOLDER_MODE)
             self._folders.append(folder)
             if owner is not None:  # Root creates it for a node, which has to write pushes there.
                 descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
                 try:
-                    if not os.listdir(descriptor):  # Otherwise somebody has exchanged it.
+                    if not os.listdir(descriptor):  # If not empty, it was swapped for another.
                         os.fchown(descriptor, *owner)
                         os.fchmod(descriptor, os.fstat(descriptor).st_mode | FOLDER_MODE)
                 finally:
@@ -147,22 +174,23 @@ class Drafts:
         """Replace the files with their drafts.
 
         Raises:
-            OSError: this has failed; nothing has changed, or `recover` has to be called.
+            OSError: the commit has failed. Either nothing has changed, or `recover` has to finish
+                it.
         """
-        places = self._places | self._set_aside
-        if len(places) > 1:
+        renames = self._places | self._set_aside
+        if len(renames) > 1:  # A single rename is atomic, and needs no journal.
             journal = _beside(target_to_write(self._first), JOURNAL)
-            draft = _beside(journal, DRAFT)
-            write_new(Path(draft), NewFile(json.dumps(places).encode(), 0o600))
-            _take_places({draft: journal})
-        _take_places(places)
-        recover(self._first)
+            journal_draft = _beside(journal, DRAFT)
+            write_new(Path(journal_draft), NewFile(json.dumps(renames).encode(), 0o600))
+            _take_places({journal_draft: journal})
+        _take_places(renames)
+        recover(self._first)  # All renames are done, so this only removes the journal.
 
     def clean_up(self) -> None:
         """Finish a commit that has begun, then remove the remaining drafts and empty folders."""
         with suppress(OSError):
             recover(self._first)
-        for draft in (*self._places, *(_beside(each, GONE) for each in self._set_aside)):
+        for draft in (*self._places, *(_beside(path, GONE) for path in self._set_aside)):
             with suppress(OSError):
                 os.unlink(draft)
         for folder in reversed(self._folders):
@@ -171,32 +199,33 @@ class Drafts:
 
 
 @contextmanager
-def drafts(first: Path, files: Mapping[Path, NewFile]) -> Iterator[Drafts]:
-    """Yield drafts of `files`, which are removed at the end unless `commit` was called.
+def drafts(journal_anchor: Path, files: Mapping[Path, NewFile]) -> Iterator[Drafts]:
+    """Write and yield drafts of `files`, which are removed at the end unless `commit` was called.
 
-    The journal is written next to `first`, where `recover(first)` finds it.
+    The journal is written next to the file `journal_anchor`, where `recover` finds it if given that
+    path.
 
     Raises:
-        OSError: one of them cannot be written; then there are none.
+        OSError: a draft cannot be written; then none is left.
     """
-    made = Drafts(first, files)
+    staged = Drafts(journal_anchor, files)
     try:
-        made.write()
-        yield made
+        staged.write()
+        yield staged
     finally:
-        made.clean_up()
+        staged.clean_up()
 
 
-def recover(first: Path) -> None:
-    """Complete a `commit` that was interrupted, if there was one.
+def recover(journal_anchor: Path) -> None:
+    """Complete an interrupted `commit`, if there is a journal next to the file `journal_anchor`.
 
     Root ignores another user's journal, which could name any files. That user could also rename one
     of root's files to the journal, so only files with a draft are touched.
 
     Raises:
-        OSError: this has failed.
+        OSError: the commit cannot be completed.
     """
-    journal = Path(_beside(os.path.realpath(str(first)), JOURNAL))
+    journal = Path(_beside(os.path.realpath(str(journal_anchor)), JOURNAL))
     with suppress(FileNotFoundError), open_to_read(journal) as file:
         if os.geteuid() != 0 or is_trusted(os.fstat(file.fileno()).st_uid):
             _take_places({old: new for old, new in json.load(file).items() if _is_due(old, new)})
@@ -204,7 +233,10 @@ def recover(first: Path) -> None:
 
 
 def _is_due(old: str, new: str) -> bool:
-    """Return whether `old` is a draft of `new`, or is marked to be set aside in its folder."""
+    """Return whether a journal's rename from `old` to `new` is one that `commit` could have listed.
+
+    Both must be in one folder, and `old` must be a draft of `new` or have a marker to be set aside.
+    """
     if os.path.dirname(old) != os.path.dirname(new):
         return False
     is_draft = old.startswith(_beside(new, ".")) and old.endswith(NEW)
@@ -215,39 +247,43 @@ def write_new(path: Path, new: NewFile) -> None:
     """Write a file in place of any existing one, and sync it to the disk.
 
     Raises:
-        OSError: this has failed.
+        OSError: the file cannot be written.
     """
     with suppress(FileNotFoundError):
         path.unlink()
+    # A file that is to get a certain mode stays private until it has its owner and that mode.
     mode = 0o666 if new.mode is None else 0o600
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         file.write(new.content)
         file.flush()
-        about = os.fstat(descriptor)
-        if new.owner is not None and new.owner != (about.st_uid, about.st_gid):
+        status = os.fstat(descriptor)
+        if new.owner is not None and new.owner != (status.st_uid, status.st_gid):
             os.fchown(descriptor, *new.owner)
         if new.mode is not None:
             os.fchmod(descriptor, new.mode)
         os.fsync(descriptor)
 
 
-def _beside(place: str, ending: str) -> str:
-    folder, name = os.path.split(place)
+def _beside(path: str, ending: str) -> str:
+    """Return the path of a hidden file next to `path`: `dir/name` gives `dir/.name` + `ending`."""
+    folder, name = os.path.split(path)
     return os.path.join(folder, f".{name}{ending}")
 
 
-def _take_places(places: Mapping[str, str]) -> None:
-    """Rename drafts, each within its folder, and sync that to the disk."""
-    for folder in dict.fromkeys(map(os.path.dirname, places.values())):
+def _take_places(renames: Mapping[str, str]) -> None:
+    """Rename each key of `renames` to its value, within one folder, and sync the folders."""
+    for folder in dict.fromkeys(map(os.path.dirname, renames.values())):
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            for draft, place in places.items():
-                if os.path.dirname(place) == folder:
-                    old = os.path.basename(draft)
-                    new = os.path.basename(place)
-                    with suppress(FileNotFoundError):  # It was renamed before.
-                        os.replace(old, new, src_dir_fd=descriptor, dst_dir_fd=descriptor)
+            for source, target in renames.items():
+                if os.path.dirname(target) == folder:
+                    source_name = os.path.basename(source)
+                    target_name = os.path.basename(target)
+                    with suppress(FileNotFoundError):  # An earlier attempt has renamed it.
+                        os.replace(
+                            source_name, target_name, src_dir_fd=descriptor, dst_dir_fd=descriptor
+                        )
             os.fsync(descriptor)
         finally:
             os.close(descriptor)

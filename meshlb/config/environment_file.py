@@ -1,7 +1,7 @@
 """Keeps the file `environment`, by which commands find the local node, in step with `[admin]`.
 
-It has lines such as `MESHLB_ADMIN=http://HOST:PORT`. The node updates it, and not a command,
-because only the node knows when new settings take effect.
+That file is next to the configuration, and has lines such as `MESHLB_ADMIN=http://HOST:PORT`. The
+node updates it, and not a command, because only the node knows when new settings take effect.
 """
 
 import re
@@ -15,12 +15,16 @@ from meshlb.model import Address
 from meshlb.text.host_port import in_brackets
 
 
-def follow_admin(config: Path, settings: Settings) -> None:
-    """Correct the port and the scheme, unless an operator has chosen another host than `bind`."""
-    path = config.with_name("environment")
+def follow_admin(config_path: Path, settings: Settings) -> None:
+    """Update the port and the scheme of `MESHLB_ADMIN`, and add `MESHLB_ADMIN_CA` if it is needed.
+
+    The file stays as it is if an operator has put in another host than that of `admin.bind`.
+    """
+    path = config_path.with_name("environment")
     bind = settings.admin.bind
     tls = settings.admin.tls
-    if config.name != "node.toml" or not isinstance(bind, Address) or not bind.port:
+    # The setup commands write `environment` for the configuration that they name `node.toml`.
+    if config_path.name != "node.toml" or not isinstance(bind, Address) or not bind.port:
         return
     with suppress(OSError, UnicodeError):
         with open_to_read(path) as file:
@@ -28,12 +32,16 @@ def follow_admin(config: Path, settings: Settings) -> None:
         host = re.escape(in_brackets(bind.host))
         if (line := re.search(rf"(?m)^MESHLB_ADMIN=(https?)://{host}:\d+$", text)) is None:
             return
-        # For a certificate from a file, only the operator knows the CA and the name.
+
+        # If the certificate is not from `issuer_file`, only the operator knows its CA and its name,
+        # so the scheme that the line has (`line[1]`) stays.
         scheme = "http" if tls is None else "https" if tls.issuer_file else line[1]
-        current = f"MESHLB_ADMIN={scheme}://{bind}"
+        new_lines = f"MESHLB_ADMIN={scheme}://{bind}"
         if tls is not None and tls.issuer_file and "MESHLB_ADMIN_CA=" not in text:
-            current += f"\nMESHLB_ADMIN_CA={tls.issuer_file}"
-        if current != line[0]:
-            new = NewFile(text.replace(line[0], current).encode(), path.stat().st_mode & 0o777)
-            with drafts(path, {path: new}) as made:
-                made.commit()
+            new_lines += f"\nMESHLB_ADMIN_CA={tls.issuer_file}"
+        if new_lines != line[0]:
+            new_file = NewFile(
+                text.replace(line[0], new_lines).encode(), path.stat().st_mode & 0o777
+            )
+            with drafts(path, {path: new_file}) as staged:
+                staged.commit()

@@ -1,7 +1,8 @@
 """The configuration file of a node: which content is in force, and how it is replaced.
 
-A push replaces the file by a rename if possible. A bind-mounted file must be overwritten in place,
-so a *spare* copy of the new content is written first, which `recover` applies after a crash.
+`meshlb push` makes each node replace its file, atomically by a rename if possible. A bind-mounted
+file must be overwritten in place, which a crash could leave half done. So the new content is first
+written to a recovery copy next to the file, from which `recover` finishes the job.
 """
 
 import errno
@@ -22,51 +23,60 @@ from meshlb.errors import ConfigError
 from meshlb.files.foreign_paths import is_trusted, open_to_read
 
 COPY: Final = ".before-push-"
-"""The part between the file's name and the number of the push in the name of a backup copy."""
+"""The text between the file's name and the push's number in the name of a backup copy."""
 
 
 class ConfigFile:
     """The configuration file of this process.
 
+    `load` reads the file, and `mark_applied` records that the result is in force. The attributes
+    other than `path` describe the content in force, although the files may have changed since.
+
     Attributes:
         path: the path of the file, which may be a symbolic link.
-        digest: the digest of the content in force, with the included files that a push carries;
-            the files may have changed since.
-        texts: for backups of a cluster, the content in force of this file, its included files and
-            the `own_file`, by their paths; empty if one could not be read.
-        tables: the digests of the tables in that content; empty if the node compares none.
+        digest: the digest of the content, together with the included files that a push carries.
+        texts: the content of this file, its included files and the `own_file`, by their paths, for
+            backups of a cluster. It is empty if one of the files could not be read.
+        tables: a digest of each TOML table, with which nodes detect configuration drift. It is
+            empty if this node does not take part in that.
     """
 
     def __init__(self, path: Path) -> None:
         """Remember `path`; `load` reads it."""
         self.path = path
+        # The private attributes hold what `load` has read, until `mark_applied` publishes it.
         self.digest = self._read = b""
         self.tables = self._tables_read = dict[str, bytes]()
         self.texts = self._texts_read = dict[Path, bytes]()
         self._pending = path.absolute().parent / f".{path.name}.next{JOURNAL}"
 
     def recover(self) -> None:
-        """Complete an interrupted change of files, as far as this process may."""
+        """Complete a replacement of files that a crash has interrupted, if this process may."""
         with suppress(OSError):
             recover(self.path)
             with open_to_read(self._pending) as file:
-                # Another user could have made the configuration a link to one of root's files.
+                # Root does not apply another user's recovery copy: that user could have made the
+                # configuration a link to one of root's files.
                 if os.geteuid() != 0 or is_trusted(self._pending.lstat().st_uid):
-                    self._keep_repair(content := file.read())
+                    content = file.read()
+                    self._keep_repair(content)
                     self.replace(content)
 
-    def _keep_repair(self, spare: bytes) -> None:
-        """Back up the file if an operator may have repaired it after the spare copy was written."""
+    def _keep_repair(self, recovery_content: bytes) -> None:
+        """Back up the file if an operator may have repaired it since the recovery copy was made."""
         with suppress(OSError, ValueError):
             is_newer = self.path.stat().st_mtime > self._pending.stat().st_mtime
-            if is_newer and not self.has(spare) and document_of(read_content(self.path)):
-                self.back_up(0, self._pending.parent)
+            # A file that cannot be parsed is not a repair.
+            if is_newer and not self.has(recovery_content) and document_of(read_content(self.path)):
+                self.back_up(number=0, other_folder=self._pending.parent)
 
     def pending(self, content: bytes) -> dict[Path, NewFile]:
-        """Return the spare copy to commit with the included files, before `replace(content)`.
+        """Return the recovery copy to commit with the included files, before `replace(content)`.
 
-        It lets `recover` finish the replacement. Otherwise a power cut could leave files that do
-        not fit together. The file itself cannot be among the drafts, as it may be a mount.
+        It lets `recover` finish the replacement. Otherwise a power cut could leave new included
+        files with the old main file. The main file itself cannot be part of that commit, as it may
+        be a mount. The result is empty if the content is unchanged, or includes no files that a
+        push carries.
         """
         if self.has(content) or not shared_patterns(content):
             return {}
@@ -75,7 +85,8 @@ class ConfigFile:
     def load(self, content: bytes | None = None, *, has_drafts: bool = False) -> Settings:
         """Return the settings in the file, or in `content` as if that were in it.
 
-        With `has_drafts`, the drafts of the files that it names are read instead of these.
+        With `has_drafts`, the files that it names are read with their new content, which has been
+        staged but not committed yet (see `drafts`).
 
         Raises:
             ConfigError: the file has faults; the error has all of them.
@@ -85,13 +96,18 @@ class ConfigFile:
                 content = read_content(self.path.absolute())
             except ValueError as error:
                 raise ConfigError([str(error)]) from None
+
         path = DraftPath(self.path) if has_drafts else self.path
-        digest, included = _digest(content, path)  # First, so an edit meanwhile is a change.
+        # The digest is taken first, so that a file which is edited meanwhile counts as changed.
+        digest, included = _digest(content, path)
         settings = load(path, content)
         tables = table_digests(content, included) if _is_compared(settings) else {}
         texts = _texts(path.absolute(), content, included, settings) if settings.cluster else {}
+
+        # If a running node loads a valid file although a recovery copy is left, the file was
+        # repaired. The next start must not undo that.
         if self.digest and os.path.exists(self._pending) and self.has(content):
-            self._drop_spare()  # The file was repaired, and the next start must not undo that.
+            self._drop_spare()
         self._read = digest
         self._tables_read = tables
         self._texts_read = texts
@@ -127,56 +143,61 @@ class ConfigFile:
     def replace(self, content: bytes) -> None:
         """Replace the content of the file, and sync it to the disk.
 
-        This is done in one step if the folder allows it, and otherwise by overwriting the file. The
-        file keeps its mode and owner, and a link its target.
+        This is done by an atomic rename if the folder allows it, and otherwise by overwriting the
+        file. The file keeps its mode and owner, and a symbolic link keeps its target.
 
         Raises:
-            OSError: this has failed.
+            OSError: the file cannot be written.
         """
         target = Path(os.path.realpath(self.path))
         try:
-            with drafts(target, {target: NewFile.in_place_of(target, content)}) as made:
-                made.commit()
+            with drafts(target, {target: NewFile.in_place_of(target, content)}) as staged:
+                staged.commit()
         except OSError:  # The folder is read-only, the owner would change, or it is a mount.
             self._replace_in_place(target, content)
         self._drop_spare()
 
     def _replace_in_place(self, target: Path, content: bytes) -> None:
-        """Overwrite the file. If a failure leaves it damaged, a spare copy stays for `recover`."""
-        was_whole = not self._pending.exists()
-        before = target.read_bytes()
-        spare = {self._pending: NewFile(content, 0o600)}
-        with suppress(OSError), drafts(self._pending, spare) as made:
-            made.commit()
+        """Overwrite the file. If a failure damages it, a recovery copy stays for `recover`."""
+        # An existing recovery copy means that an earlier replacement has not finished.
+        was_intact = not self._pending.exists()
+        old_content = target.read_bytes()
+        recovery_copy = {self._pending: NewFile(content, 0o600)}
+        with suppress(OSError), drafts(self._pending, recovery_copy) as staged:
+            staged.commit()
+
         try:
-            _overwrite(target, content, or_else=before)
+            _overwrite(target, content, or_else=old_content)
         except OSError as error:
-            if not (was_whole and self.has(before)):
-                raise
+            if not (was_intact and self.has(old_content)):
+                raise  # The file may be damaged, so the recovery copy stays.
             self._drop_spare()
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            _overwrite(target, content, or_else=before)  # The spare may have had the last blocks.
+            # The recovery copy may have taken the last free blocks, so try again without it.
+            _overwrite(target, content, or_else=old_content)
 
     def _drop_spare(self) -> None:
         with suppress(OSError):
             self._pending.unlink()
 
     def back_up(self, number: int, other_folder: Path) -> Path:
-        """Copy the file, which push `number` replaces, to a name next to it or in `other_folder`.
+        """Copy the file before push `number` replaces it, and return the path of the copy.
+
+        The copy is written next to the file, or into `other_folder` if that fails.
 
         Raises:
             OSError: neither copy can be written.
         """
         content = self.path.read_bytes()
         mode = self.path.stat().st_mode & 0o777
-        beside = copy_of(self.path.absolute(), number)
+        backup_path = copy_of(self.path.absolute(), number)
         try:
-            write_new(beside, NewFile(content, mode))
+            write_new(backup_path, NewFile(content, mode))
         except OSError:
-            beside = copy_of(other_folder / self.path.name, number)
-            write_new(beside, NewFile(content, mode))
-        return beside
+            backup_path = copy_of(other_folder / self.path.name, number)
+            write_new(backup_path, NewFile(content, mode))
+        return backup_path
 
 
 def _overwrite(path: Path, content: bytes, *, or_else: bytes | None = None) -> None:
@@ -194,9 +215,9 @@ def _overwrite(path: Path, content: bytes, *, or_else: bytes | None = None) -> N
 
 
 def _digest(content: bytes, path: Path) -> tuple[bytes, dict[str, bytes]]:
-    """Return the digest of the file at `path` with `content`, and the included files in it.
+    """Return the digest of the main file `content` at `path`, and the included files by name.
 
-    Both are empty if a part is unreadable.
+    Only included files that a push carries count. Both results are empty if one is unreadable.
     """
     with suppress(ValueError):
         included = read_shared(content, path.absolute().parent, read_content)
@@ -205,24 +226,30 @@ def _digest(content: bytes, path: Path) -> tuple[bytes, dict[str, bytes]]:
 
 
 def _texts(
-    path: Path, content: bytes, shared: dict[str, bytes], settings: Settings
+    path: Path, content: bytes, pushed_includes: dict[str, bytes], settings: Settings
 ) -> dict[Path, bytes]:
-    """Return `ConfigFile.texts`; the main file and the `shared` includes are already read."""
+    """Return the content of the main file, the included files and the `own_file`, by their paths.
+
+    `pushed_includes` holds the included files that a push carries; the other files are read here.
+    The result is empty if one of them is unreadable.
+    """
     folder = path.parent
-    own = settings.node.own_file
+    own_file = settings.node.own_file
     with suppress(ValueError):
-        names = find([each for each in settings.include if not is_shared(each)], folder)
-        names += [] if own is None else [str(own)]
-        unshared = {name: read_content(folder / name) for name in names}
-        texts = {path.name: content, **shared, **unshared}
-        return {Path(str(folder / name)): text for name, text in texts.items()}
+        names = find([pattern for pattern in settings.include if not is_shared(pattern)], folder)
+        names += [] if own_file is None else [str(own_file)]
+        local_files = {name: read_content(folder / name) for name in names}
+        contents = {path.name: content, **pushed_includes, **local_files}
+        # `Path(str(…))` turns a `DraftPath` into a plain path.
+        return {Path(str(folder / name)): file_content for name, file_content in contents.items()}
     return {}
 
 
 def _is_compared(settings: Settings) -> bool:
-    """Return whether the node compares its tables with those of other nodes.
+    """Return whether the node compares its tables with those of other nodes, to detect drift.
 
-    Pods get their files from one template, and differ for as long as a rolling update takes.
+    Kubernetes pods do not: they get their files from one template, and differ for as long as a
+    rolling update takes.
     """
     is_pod = settings.kubernetes is not None and settings.kubernetes.api is None
     return settings.cluster is not None and not settings.cluster.witness and not is_pod
@@ -230,11 +257,11 @@ def _is_compared(settings: Settings) -> bool:
 
 def copy_of(path: Path, number: int) -> Path:
     """Return an unused path for the copy of the file that push `number` replaces."""
-    place = first = path.with_name(f"{path.name}{COPY}{number}")
+    candidate = base = path.with_name(f"{path.name}{COPY}{number}")
     for count in itertools.count(1):
-        if not os.path.lexists(place):
-            return place
-        place = first.with_name(f"{first.name}-{count}")
+        if not os.path.lexists(candidate):
+            return candidate
+        candidate = base.with_name(f"{base.name}-{count}")
     raise AssertionError
 
 

@@ -32,15 +32,18 @@ class IncludedFile(NamedTuple):
 
 
 def find(patterns: Iterable[str], folder: Path) -> list[str]:
-    """Return the names of the files, each once: by pattern, and then in the order of code points.
+    """Return the names of the files that the patterns match, each once.
+
+    They are in the order of the patterns, and the matches of one pattern are sorted by code point.
 
     Raises:
         ValueError: a folder cannot be read, or there are too many files.
     """
+    # The dict serves as an ordered set.
     found: dict[str, None] = {}
     for pattern in patterns:
-        first, *rest = Path(pattern).parts
-        for name in _expand(folder, first, rest) if "*" in pattern else [pattern]:
+        first_part, *other_parts = Path(pattern).parts
+        for name in _expand(folder, first_part, other_parts) if "*" in pattern else [pattern]:
             found[name] = None
             if not name.isprintable():
                 raise ValueError(f"{name!a}: expected a printable name; rename the file")
@@ -50,31 +53,36 @@ def find(patterns: Iterable[str], folder: Path) -> list[str]:
 
 
 def _expand(folder: Path, start: str, parts: list[str]) -> Iterator[str]:
-    """Yield the matches below `start`. Unlike `glob`, do not skip a folder that is unreadable."""
+    """Yield the paths below `start` that match `parts`, the remaining segments of a pattern.
+
+    Unlike `glob`, raise `ValueError` for a folder that is unreadable, instead of skipping it.
+    """
     if not parts:
         yield start
         return
-    part, *rest = parts
+    part, *later_parts = parts
     try:
-        names = [part] if rest and "*" not in part else names_in_folder(folder / start)
+        names = [part] if later_parts and "*" not in part else names_in_folder(folder / start)
     except (FileNotFoundError, NotADirectoryError):
-        return  # Neither Git nor a push creates an empty folder.
+        # A missing folder counts as empty, since neither Git nor a push creates an empty one.
+        return
     except OSError as error:
         raise ValueError(f"{folder / start}: {error.strerror or error}") from None
     for name in sorted(names):
         if matches(part, name):
-            yield from _expand(folder, os.path.join(start, name), rest)
+            yield from _expand(folder, os.path.join(start, name), later_parts)
 
 
 def read_file(path: Path, read: Callable[[Path], bytes]) -> bytes:
-    """Return the content of an included file, or raise `ValueError`; a pipe would block."""
+    """Return the content of an included file, or raise `ValueError`."""
+    # Reading a pipe would block.
     if os.path.exists(path) and not os.path.isfile(path):
         raise ValueError(f"{path}: expected a regular file")
     return read(path)
 
 
 def document_of(content: bytes) -> dict[str, Any]:
-    """Return the tables in a file; none if it is malformed, which the loader reports."""
+    """Parse a TOML file; return an empty document if it is malformed, which the loader reports."""
     try:
         return tomllib.loads(text_of(Path(), content))
     except ValueError:
@@ -82,20 +90,24 @@ def document_of(content: bytes) -> dict[str, Any]:
 
 
 def shared_patterns(content: bytes) -> list[str]:
-    """Return the patterns in the main file `content` whose files a push carries."""
-    if b"include" not in content.replace(b"\0", b""):  # Also in UTF-16. Parsing takes far longer.
+    """Return those `include` patterns of the main file `content` whose files a push carries."""
+    # This search is far faster than parsing. Without the NUL bytes, it also works for UTF-16.
+    if b"include" not in content.replace(b"\0", b""):
         return []
-    return [each for each in patterns_in(document_of(content)) if is_shared(each)]
+    return [pattern for pattern in patterns_in(document_of(content)) if is_shared(pattern)]
 
 
 def read_shared(content: bytes, folder: Path, read: Callable[[Path], bytes]) -> dict[str, bytes]:
-    """Return the files that a push of `content` from `folder` carries, or raise `ValueError`."""
+    """Return the included files that a push carries, by name, or raise `ValueError`.
+
+    `content` is the main file, and `folder` is its directory.
+    """
     return {name: read_file(folder / name, read) for name in find(shared_patterns(content), folder)}
 
 
 def among(names: Iterable[str], patterns: list[str]) -> list[str]:
     """Return the `names` that one of the `patterns` matches."""
-    return [name for name in names if any(matches(each, name) for each in patterns)]
+    return [name for name in names if any(matches(pattern, name) for pattern in patterns)]
 
 
 class Merger:
@@ -105,56 +117,77 @@ class Merger:
         """Prepare to change `document` in place."""
         self._document = document
         self._pool_files: dict[str, Path] = {}
+        """The included file that has defined each pool."""
         self._listeners = {
             str(table["name"]): (option_path, table)
             for option_path, table in paths.find(document, "listener.*")
             if isinstance(table, dict) and "name" in table
         }
+        """The option path and the table of each listener of the main file, by name."""
 
     def add(self, file: IncludedFile, stated: Mapping[str, Any]) -> list[str]:
-        """Add the content of `file` and fill its `origins`; return its faults."""
+        """Merge in `stated`, the parsed `file`, and fill in `file.origins`; return its faults."""
         faults = [*_misplaced((), stated, ("listener", "pool"))]
         faults += self._add_pools(file, stated.get("pool", {}))
         listeners = stated.get("listener", [])
-        if not isinstance(listeners, list) or not all(isinstance(one, dict) for one in listeners):
+        if not isinstance(listeners, list) or not all(isinstance(item, dict) for item in listeners):
             return [*faults, "listener: expected [[listener]] with a `name` above the routes"]
         for index, listener in enumerate(listeners):
             faults += self._add_routes(file, ("listener", index), listener)
         return faults
 
-    def _add_pools(self, file: IncludedFile, stated: object) -> Iterator[str]:
+    def _add_pools(self, file: IncludedFile, added_pools: object) -> Iterator[str]:
         pools = self._document.setdefault("pool", {})
-        if not isinstance(stated, dict):
+        if not isinstance(added_pools, dict):
             yield "pool: expected tables with a name, [pool.NAME]"
         elif isinstance(pools, dict):  # Otherwise the schema refuses the main file.
-            for name, pool in stated.items():
-                shown = paths.show(("pool", name))
+            for name, pool in added_pools.items():
+                pool_path = paths.show(("pool", name))
                 if name in pools:
-                    other = self._pool_files.get(name, "the main file")
-                    yield f"{shown}: {other} already has a pool of that name; rename one of them"
+                    defined_in = self._pool_files.get(name, "the main file")
+                    yield (
+                        f"{pool_path}: {defined_in} already has a pool of that name;"
+                        " rename one of them"
+                    )
                 else:
-                    pools[name], file.origins[shown] = pool, shown
+                    pools[name] = pool
+                    file.origins[pool_path] = (
+                        pool_path  # A pool has the same path in both documents.
+                    )
                     self._pool_files[name] = file.path
 
     def _add_routes(
-        self, file: IncludedFile, here: paths.OptionPath, stated: Mapping[str, Any]
+        self,
+        file: IncludedFile,
+        included_path: paths.OptionPath,
+        included_listener: Mapping[str, Any],
     ) -> Iterator[str]:
-        yield from _misplaced(here, stated, ("name", "routes"))
-        name = stated.get("name")
-        added = stated.get("routes", [])
+        """Append an included listener's routes to its namesake in the main file; yield faults."""
+        yield from _misplaced(included_path, included_listener, ("name", "routes"))
+        name = included_listener.get("name")
+        added_routes = included_listener.get("routes", [])
         if not isinstance(name, str) or name not in self._listeners:
-            known = ", ".join(self._listeners) or "it has none"
-            yield f"{paths.show(here, 'name')}: expected a listener of the main file: {known}"
-        elif not isinstance(added, list):
-            yield f"{paths.show(here, 'routes')}: expected a list of tables, [[listener.routes]]"
-        elif added:
+            known_names = ", ".join(self._listeners) or "it has none"
+            yield (
+                f"{paths.show(included_path, 'name')}: expected a listener of the main file:"
+                f" {known_names}"
+            )
+        elif not isinstance(added_routes, list):
+            yield (
+                f"{paths.show(included_path, 'routes')}: expected a list of tables,"
+                " [[listener.routes]]"
+            )
+        elif added_routes:
             option_path, listener = self._listeners[name]
             if listener.get("protocol") in ("tcp", "udp", "forward"):
-                yield f"{paths.show(here, 'routes')}: requires an HTTP listener; {name} is not one"
+                yield (
+                    f"{paths.show(included_path, 'routes')}: requires an HTTP listener;"
+                    f" {name} is not one"
+                )
             elif isinstance(routes := listener.setdefault("routes", []), list):
-                for index, route in enumerate(added):
-                    merged = paths.show(option_path, "routes", len(routes))
-                    file.origins[merged] = paths.show(here, "routes", index)
+                for index, route in enumerate(added_routes):
+                    merged_path = paths.show(option_path, "routes", len(routes))
+                    file.origins[merged_path] = paths.show(included_path, "routes", index)
                     routes.append(route)
 
 

@@ -1,8 +1,8 @@
 """Warnings about values that the schema accepts, but that cannot do what they seem to say.
 
-Most are the syntax of another proxy, or an option without the one that it depends on. They are not
-faults, because a file that any release has accepted has to start. The warnings are logged, so
-they never quote a whole value that may be a secret.
+Most are the syntax of another proxy, such as nginx's `$host`, or an option without the one that it
+depends on. They are not errors, because a file that any release has accepted has to start. The
+warnings are logged, so they never quote a whole value that may be a secret.
 """
 
 import re
@@ -19,9 +19,11 @@ from meshlb.core.affinity.key_kinds import KeyCarrier
 from meshlb.core.protocols.http.placeholders import IN_FIELDS, IN_SIGN_IN, USER
 
 Mistakes = Iterator[tuple[OptionPath, str]]
-"""The option path of each mistake within a table, and what is wrong there."""
+"""Pairs of (option path relative to the table that is checked, advice about its mistake)."""
 
 _foreign_group = re.compile(r"\$\{([1-9])\}|[$\\]([1-9])").search
+r"""Finds a reference to a regex group as other proxies write it: `$1`, `${1}` or `\1`."""
+# Finds a variable of another proxy, which meshlb would send literally.
 _foreign_variable = re.compile(
     r"\$\{?(?:host|scheme|uri|args|is_args|query_string"
     r"|(?:arg|cookie|escaped|http|proxy|remote|request|server|ssl|upstream)_\w+)\b\}?"  # nginx
@@ -49,7 +51,7 @@ _SYNTAX: Final = (
         for option in ("host_regex", "path_regex")
     ),
 )
-"""An option of a route, an expression that finds a mistake in its value, and the advice."""
+"""Triples of (option of a route, regex that finds a mistake in its value, advice)."""
 
 _NO_WILDCARD: Final = "a `*` within a name matches only itself; list each header"
 
@@ -60,18 +62,24 @@ def warnings(settings: Settings) -> Iterator[str]:
         yield f"{paths.show(option_path)}: {advice}"
 
 
-def _within(option_path: OptionPath, *found: Mistakes) -> Mistakes:
-    return (((*option_path, *below), advice) for each in found for below, advice in each)
+def _within(option_path: OptionPath, *groups: Mistakes) -> Mistakes:
+    """Chain the mistakes in `groups`, and put `option_path` in front of their relative paths."""
+    return (
+        ((*option_path, *relative_path), advice)
+        for group in groups
+        for relative_path, advice in group
+    )
 
 
 def _of_settings(settings: Settings) -> Mistakes:
     if settings.node.kernel_relay != "off":
         yield ("node", "kernel_relay"), 'has no effect, as the kernel relay was removed; set "off"'
     for option_path, table in settings.logging_tables.items():
-        given = table.model_fields_set
+        set_options = table.model_fields_set
         for option in ("access_log_format", "access_log_only"):
-            if option in given and "access_log" not in given:
+            if option in set_options and "access_log" not in set_options:
                 yield (*option_path, option), "has no effect without `access_log`; set that"
+
     for number, listener in enumerate(settings.listeners):
         yield from _within(("listener", number), _of_listener(listener))
         for index, route in enumerate(listener.routes):
@@ -84,10 +92,17 @@ def _of_settings(settings: Settings) -> Mistakes:
                 _within(("auth",), _of_login(route, listener)),
                 _within(("cors",), _of_cors(route, listener)),
             )
+
     for name, pool in settings.pools.items():
         for index, rule in enumerate(pool.sticky):
-            is_looked_for = rule.kind.carrier not in (KeyCarrier.LB_COOKIE, KeyCarrier.BODY)
-            if is_looked_for and re.search(r"[*=;?&]|\A\$(?:arg|cookie|http)_", rule.name or ""):
+            is_name_matched_literally = rule.kind.carrier not in (
+                KeyCarrier.LB_COOKIE,
+                KeyCarrier.BODY,
+            )
+            # Find a wildcard, a separator or an nginx variable in what should be a plain name.
+            if is_name_matched_literally and re.search(
+                r"[*=;?&]|\A\$(?:arg|cookie|http)_", rule.name or ""
+            ):
                 advice = "is looked for exactly as written; expected only the name, such as `sid`"
                 yield ("pool", name, "sticky", index, "name"), advice
 
@@ -96,6 +111,7 @@ def _of_listener(listener: ListenerSettings) -> Mistakes:
     yield from _within(("headers",), _of_headers(listener.headers))
     for option in sorted(keys_in_use(listener)):
         declared = declarations(ListenerSettings)[option]
+        # `elsewhere` says how the option is treated with a protocol that it is not meant for.
         if declared.elsewhere is Elsewhere.WARNING and listener.protocol not in declared.protocols:
             yield (option,), f'has no effect with `protocol = "{listener.protocol}"`; remove it'
     if listener.tracing and re.search(r":4317/?\Z", listener.tracing.endpoint or ""):
@@ -109,8 +125,9 @@ def _of_listener(listener: ListenerSettings) -> Mistakes:
 
 
 def _of_conditions(table: RouteSettings | UnlessSettings) -> Mistakes:
-    for option, mistake, advice in _SYNTAX:
-        if (value := getattr(table, option)) and re.search(mistake, value):
+    """Find mistakes in the conditions of a route, or of one of its `unless` or `also` tables."""
+    for option, mistake_regex, advice in _SYNTAX:
+        if (value := getattr(table, option)) and re.search(mistake_regex, value):
             yield (option,), advice
     if table.exact and "*" in (table.path or ""):
         yield ("exact",), "lets the `*` in `path` match only itself; remove it"
@@ -126,27 +143,29 @@ def _of_conditions(table: RouteSettings | UnlessSettings) -> Mistakes:
                 yield (option, name), "is compared with decoded text; write the character"
     if isinstance(table, RouteSettings):
         for option in ("unless", "also"):
-            for index, other in enumerate(getattr(table, option)):
-                yield from _within((option, index), _of_conditions(other))
+            for index, nested in enumerate(getattr(table, option)):
+                yield from _within((option, index), _of_conditions(nested))
 
 
 def _of_variables(option_path: OptionPath, text: str | None) -> Mistakes:
-    if text and (found := _foreign_variable(text)):
+    """Find a variable of another proxy, such as nginx's `$host`, in `text`."""
+    if text and (match := _foreign_variable(text)):
         yield (
             option_path,
-            f"`{found[0]}` is sent as it is; `meshlb options` lists meshlb's placeholders",
+            f"`{match[0]}` is sent as it is; `meshlb options` lists meshlb's placeholders",
         )
 
 
 def _of_texts(route: RouteSettings) -> Mistakes:
+    """Find placeholders that do not work in `redirect`, `rewrite` or a fixed `answer`."""
     for option, url in (("redirect", route.redirect), ("rewrite", route.rewrite)):
         yield from _of_variables((option,), url)
-        if url and (found := _foreign_group(url)):
-            advice = f"`{found[0]}` is not a placeholder; write `{{{found[1] or found[2]}}}`"
+        if url and (match := _foreign_group(url)):
+            advice = f"`{match[0]}` is not a placeholder; write `{{{match[1] or match[2]}}}`"
             yield (option,), advice
     text = (route.answer.text if route.answer else None) or ""
-    if text and (found := _foreign_variable(text) or re.search(IN_FIELDS.pattern, text)):
-        yield ("answer", "text"), f"`{found[0]}` is sent as it is, because the text is fixed"
+    if text and (match := _foreign_variable(text) or re.search(IN_FIELDS.pattern, text)):
+        yield ("answer", "text"), f"`{match[0]}` is sent as it is, because the text is fixed"
 
 
 def _of_headers(headers: HeaderSettings) -> Mistakes:
@@ -156,13 +175,13 @@ def _of_headers(headers: HeaderSettings) -> Mistakes:
             continue
         for name, value in getattr(headers, option):
             yield from _of_variables((option, name), value)
-            if found := re.search(r"\{[1-9]\}|(?<!\w)\$[1-9](?![\w$])", value):
-                advice = f"`{found[0]}` is sent as it is; only `rewrite` and `redirect` have groups"
+            if match := re.search(r"\{[1-9]\}|(?<!\w)\$[1-9](?![\w$])", value):
+                advice = f"`{match[0]}` is sent as it is; only `rewrite` and `redirect` have groups"
                 yield (option, name), advice
 
 
 def _of_names(option: str, names: tuple[str, ...], *, has_any: bool = False) -> Mistakes:
-    """Find `*` in header names; with `has_any`, a lone `*` is allowed."""
+    """Find `*` in the header names of an option; with `has_any`, a lone `*` is allowed."""
     for index, name in enumerate(names):
         if "*" in name and not (has_any and name == "*"):
             yield (option, index), _NO_WILDCARD
@@ -172,10 +191,13 @@ def _of_needs(route: RouteSettings, listener: ListenerSettings, settings: Settin
     """Find options of a route that depend on something which is not there."""
     if route.trace and listener.tracing is None:
         yield ("trace",), "has no effect without `tracing` in the listener; set that"
-    own_scheme = "http" if listener.tls is None else "https"
-    is_told = listener.trusted_proxies or listener.proxy_protocol
-    if route.scheme not in (None, own_scheme) and not is_told:
-        advice = f"never matches, as all clients use {own_scheme}; is `trusted_proxies` missing?"
+    listener_scheme = "http" if listener.tls is None else "https"
+    # A proxy in front of meshlb may report another scheme than the listener's own.
+    may_be_behind_proxy = listener.trusted_proxies or listener.proxy_protocol
+    if route.scheme not in (None, listener_scheme) and not may_be_behind_proxy:
+        advice = (
+            f"never matches, as all clients use {listener_scheme}; is `trusted_proxies` missing?"
+        )
         yield ("scheme",), advice
     if route.from_ and {*route.from_} <= {*route.not_from}:
         yield ("from",), "never matches, because `not_from` has the same networks"
@@ -186,6 +208,7 @@ def _of_needs(route: RouteSettings, listener: ListenerSettings, settings: Settin
 
 
 def _of_login(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
+    """Find mistakes in a route's `auth`, which lets an external service check each request."""
     if (auth := route.auth) is None:
         return
     yield from _of_variables(("path",), auth.path)
@@ -194,12 +217,16 @@ def _of_login(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
     for name in _placeholders(auth.path or ""):
         if name not in IN_SIGN_IN.values:
             yield ("path",), f"`{name}` is sent as it is; expected {', '.join(IN_SIGN_IN.values)}"
-    page = (auth.sign_in or "").partition("?")[0]
-    is_plain = route.model_fields_set.isdisjoint(
+
+    # Clients loop if the sign-in page itself requires the login.
+    sign_in_path = (auth.sign_in or "").partition("?")[0]
+    is_prefix_route = route.model_fields_set.isdisjoint(
         ("path_regex", "exact", "method", "unless", "also")
     )
-    is_below = page.startswith("/") and f"{page}/".startswith(f"{(route.path or '').rstrip('/')}/")
-    if is_plain and is_below and all(each.auth for each in listener.routes):
+    route_covers_sign_in = sign_in_path.startswith("/") and f"{sign_in_path}/".startswith(
+        f"{(route.path or '').rstrip('/')}/"
+    )
+    if is_prefix_route and route_covers_sign_in and all(other.auth for other in listener.routes):
         advice = "requires this login too, so clients loop; give it a route without `auth`"
         yield ("sign_in",), advice
 
@@ -224,14 +251,17 @@ def _of_cors(route: RouteSettings, listener: ListenerSettings) -> Mistakes:
             advice = 'expected the site of the page, such as "https://shop.example"'
             yield ("origins", index), advice
     if (cors.methods or cors.headers) and all(
-        _needs_credentials(each) for each in listener.routes if each.cors
+        _needs_credentials(other) for other in listener.routes if other.cors
     ):
         advice = 'add a route with `method = ["OPTIONS"]` and the same `cors`'
         yield (), f"preflights lack the headers or cookies that this route matches; {advice}"
 
 
 def _needs_credentials(route: RouteSettings) -> bool:
-    """Return whether `route` needs a cookie or a script's header, which CORS preflights lack."""
+    """Return whether `route` matches on a cookie, or on a header that a page's script sets.
+
+    A browser sends neither in a CORS preflight request.
+    """
     names = (name for name, _ in (*route.header, *route.header_regex))
-    is_of_page = re.compile(r"(?i)authorization|content-type|x-(?!forwarded-).+").fullmatch
-    return bool(route.cookie or route.cookie_regex) or any(map(is_of_page, names))
+    is_script_header = re.compile(r"(?i)authorization|content-type|x-(?!forwarded-).+").fullmatch
+    return bool(route.cookie or route.cookie_regex) or any(map(is_script_header, names))

@@ -1,7 +1,8 @@
 """Describes the configuration as a JSON Schema, with which editors complete and explain options.
 
-Made from the same tables and docstrings as the reference. It accepts every valid file, but only
-`meshlb check` finds all faults. Draft 7, because the editors of TOML know that one.
+The schema is made from the same classes and docstrings as the reference. It accepts every valid
+file, but only `meshlb check` finds all errors. It uses draft 7 of JSON Schema, because that is the
+version which TOML editors know.
 """
 
 import json
@@ -19,28 +20,30 @@ from meshlb.config.values.kinds import ValueKind
 FILE_NAME: Final = "meshlb.schema.json"
 
 LINK: Final = f"#:schema ./{FILE_NAME}\n"
-"""The comment at the top of a configuration that points Taplo and Tombi to the schema."""
+"""The comment at the top of a configuration that points the TOML tools Taplo and Tombi here."""
 
 Schema = dict[str, Any]
 
 
 def render() -> str:
     """Return the text of the schema."""
-    tables: dict[str, Schema] = {}
+    definitions: dict[str, Schema] = {}
     schema = {
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "The configuration of a meshlb node",
-        **_table(Settings, tables),
+        **_table(Settings, definitions),
+        # If the file names an `own_file`, that file may supply required options, so fewer are
+        # demanded.
         "if": {"required": ["node"], "properties": {"node": {"required": ["own_file"]}}},
         "then": _required(Settings, is_merged=True),
         "else": _required_without_own_file(),
-        "definitions": tables,
+        "definitions": definitions,
     }
     return json.dumps(schema, indent=2, ensure_ascii=False) + "\n"
 
 
-def _table(table: type[Table], tables: dict[str, Schema]) -> Schema:
-    """Return the schema of `table`, and add those of the tables within it to `tables`."""
+def _table(table: type[Table], definitions: dict[str, Schema]) -> Schema:
+    """Return the schema of `table`, and add those of the tables within it to `definitions`."""
     docstrings = docstrings_of(table)
     fields = {
         paths.toml_key(name, field): (name, field) for name, field in table.model_fields.items()
@@ -49,59 +52,68 @@ def _table(table: type[Table], tables: dict[str, Schema]) -> Schema:
         "description": without_links(prose(table.__doc__)),
         "type": "object",
         "properties": {
-            key: _option(field, docstrings.get(name, ""), tables)
+            key: _option(field, docstrings.get(name, ""), definitions)
             for key, (name, field) in fields.items()
         },
         "additionalProperties": False,
     }
 
 
-def _option(field: FieldInfo, docstring: str, tables: dict[str, Schema]) -> Schema:
+def _option(field: FieldInfo, docstring: str, definitions: dict[str, Schema]) -> Schema:
+    """Return the schema of one option, and add those of its tables to `definitions`."""
     kind = paths.option(field)
-    text = prose(docstring)
+    description = prose(docstring)
     if isinstance(kind, ValueKind):
         schema = dict(kind.shape)
-        text += f"\n\nAllowed: {kind.allowed}. Default: {default_of(field, kind)}."
+        description += f"\n\nAllowed: {kind.allowed}. Default: {default_of(field, kind)}."
     else:
         name = re.sub("Settings$", "", kind.__name__)
-        if name not in tables:
-            tables[name] = _table(kind, tables)
+        if name not in definitions:
+            definitions[name] = _table(kind, definitions)
         schema = {"$ref": f"#/definitions/{name}"}
     schema = _collected(field, schema)
-    return {"description": without_links(text), **schema} if text else schema
+    return {"description": without_links(description), **schema} if description else schema
 
 
 def _required(table: type[Table], *, is_merged: bool, is_named: bool = False) -> Schema:
     """Return the schema that demands the required options of `table`, and of those within it.
 
     Args:
-        is_merged: the node's `own_file` may add options to this table.
-        is_named: that file finds the table by its `name`.
+        is_merged: whether the node's `own_file` may add options to this table, so that they need
+            not be in the shared file.
+        is_named: whether the `own_file` finds the table by its `name`, which is then still needed.
     """
     required = []
-    within = {}
+    nested = {}
     for name, field in table.model_fields.items():
         key = paths.toml_key(name, field)
         kind = paths.option(field)
         if field.is_required() and (not is_merged or (is_named and key == "name")):
             required.append(key)
         if not isinstance(kind, ValueKind):
-            merges = is_merged and (key in NAMED or paths.is_many(field) != "list")
-            if inner := _required(kind, is_merged=merges, is_named=key in NAMED):
-                within[key] = _collected(field, inner)
-    return {key: part for key, part in (("required", required), ("properties", within)) if part}
+            # The `own_file` merges only into lists of named tables; it replaces other lists.
+            is_nested_merged = is_merged and (key in NAMED or paths.is_many(field) != "list")
+            if nested_schema := _required(kind, is_merged=is_nested_merged, is_named=key in NAMED):
+                nested[key] = _collected(field, nested_schema)
+    return {key: part for key, part in (("required", required), ("properties", nested)) if part}
 
 
 def _required_without_own_file() -> Schema:
     """Return the schema that demands all required options, except `bind` in an included file."""
-    listener = {"propertyNames": {"enum": ["name", "routes"]}, "required": ["routes"]}
-    is_included = {
+    # An included file is recognised by having only pools, and listeners with just a name and
+    # routes.
+    included_listener = {"propertyNames": {"enum": ["name", "routes"]}, "required": ["routes"]}
+    looks_included = {
         "propertyNames": {"enum": ["listener", "pool"]},
-        "properties": {"listener": {"items": listener}},
+        "properties": {"listener": {"items": included_listener}},
     }
-    included = _required(Settings, is_merged=False)
-    included["properties"]["listener"]["items"]["required"] = ["name"]
-    return {"if": is_included, "then": included, "else": _required(Settings, is_merged=False)}
+    required_if_included = _required(Settings, is_merged=False)
+    required_if_included["properties"]["listener"]["items"]["required"] = ["name"]
+    return {
+        "if": looks_included,
+        "then": required_if_included,
+        "else": _required(Settings, is_merged=False),
+    }
 
 
 def _collected(field: FieldInfo, schema: Schema) -> Schema:

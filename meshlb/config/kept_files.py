@@ -1,8 +1,9 @@
-"""Settings whose files keep the contents that they had when the settings were applied.
+"""Keeps in memory the content that certificate and credential files had when they were applied.
 
 A restarted worker applies the settings again, and so does a node that replaces one certificate or
-credential. By then other files may be gone, or be staged for the next reload. So the paths of
-certificates and credentials become `KeptPath`s, which are read from memory.
+credential. By then other files may be gone, or be staged for the next reload. So in the settings,
+the paths of certificates and credentials are replaced by `KeptPath`s, which are read from a
+snapshot in memory.
 """
 
 import hmac
@@ -22,33 +23,41 @@ _KEPT: Final = OF_TLS | {
     *("credentials_file", "parent_credentials_file", "users_file"),
     *("password_file", "token_file"),
 }
+"""The options whose files are kept in memory."""
 
 OF_DATA_PLANE: Final = ("listeners", "pools")
 OF_NODE: Final = (*OF_DATA_PLANE, "admin", "cluster", "pubsub", "redis")
-"""The sections whose files are read with the configuration; others read theirs when needed."""
+"""The sections of the settings whose files are read together with the configuration.
+
+Other sections read their files when they need them.
+"""
 
 
 class KeptPath(PosixPath):
-    """A path that is read from memory. It equals the plain path, so messages name the real file.
+    """A path whose content is kept in memory, and is read from there.
+
+    It equals the plain path, so messages name the real file.
 
     Attributes:
-        content: None for a path that is derived from a kept one, which is read from the disk.
+        content: the file's content. It is None in a path that is derived from a `KeptPath`, such as
+            its parent; such a path is read from the disk.
     """
 
     content: bytes | None = None
 
     def open(self, mode: str = "r", *args: Any, **options: Any) -> Any:
-        """Open the content, if it is to be read as bytes."""
+        """Open the content in memory if the mode is "rb", and otherwise the real file."""
         if self.content is None or mode != "rb":
             return super().open(mode, *args, **options)
         return io.BytesIO(self.content)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Include the content when the path is pickled."""
         return kept_path, (str(self), self.content)
 
 
 def kept_path(path: Path | str, content: bytes | None) -> KeptPath:
-    """Return `path` with this `content`."""
+    """Return a `KeptPath` for `path` that is read as `content`."""
     kept = KeptPath(str(path))
     kept.content = content
     return kept
@@ -65,34 +74,39 @@ def _tables(value: object) -> Iterator[Table]:
         yield value
         value = vars(value)
     if isinstance(value, tuple | Mapping):
-        for each in value.values() if isinstance(value, Mapping) else value:
-            if each:
-                yield from _tables(each)
+        for child in value.values() if isinstance(value, Mapping) else value:
+            if child:
+                yield from _tables(child)
 
 
 def contents_of(settings: Settings, sections: tuple[str, ...] = OF_DATA_PLANE) -> dict[Path, bytes]:
     """Return the content of each readable file that these sections name."""
-    found: dict[Path, bytes] = {}
+    contents: dict[Path, bytes] = {}
     for table in tables_of(settings, sections):
         for option in _KEPT.intersection(vars(table)):
-            if isinstance(path := getattr(table, option), Path) and path not in found:
+            if isinstance(path := getattr(table, option), Path) and path not in contents:
                 with suppress(OSError):
-                    found[path] = path.read_bytes()
-    return found
+                    contents[path] = path.read_bytes()
+    return contents
 
 
 def with_contents(settings: Settings, contents: Mapping[Path, bytes]) -> Settings:
-    """Return `settings` with paths that are read as these `contents`; other paths stay."""
-    kept: dict[Path, Path] = {path: kept_path(path, each) for path, each in contents.items()}
+    """Return `settings` with a `KeptPath` for each path in `contents`; other paths stay."""
+    kept_paths: dict[Path, Path] = {
+        path: kept_path(path, content) for path, content in contents.items()
+    }
     sections = {
-        name: _changed(getattr(settings, name), lambda path: kept.get(path, path))
-        for name in (OF_NODE if kept else ())
+        name: _changed(getattr(settings, name), lambda path: kept_paths.get(path, path))
+        for name in (OF_NODE if kept_paths else ())
     }
     return settings.model_copy(update=sections)
 
 
 def proof_of_reading(content: bytes) -> bytes:
-    """Return a digest that only a reader of `content` knows, as no status or message has it."""
+    """Return a digest with which a command proves to the node that it can read a file.
+
+    Unlike the file's plain digest, this one appears in no status and no message.
+    """
     return hmac.digest(b"meshlb proof of reading", content, "sha256")
 
 
@@ -105,21 +119,24 @@ def kept_if_needed(settings: Settings) -> Settings:
 
 
 def _changed(value: Any, change: Callable[[Path], Path], name: str = "") -> Any:
-    """Return `value` of the option `name`, with `change` applied to each file in it."""
+    """Return the value of the option `name`, with `change` applied to each kept file's path in it.
+
+    A table or a tuple in which nothing changes is returned as the same object.
+    """
     match value:
         case Path() if name in _KEPT:
             return change(value)
         case Table():
-            found = {
+            old_and_new = {
                 option: (getattr(value, option), _changed(getattr(value, option), change, option))
                 for option in type(value).model_fields
             }
-            updates = {option: now for option, (before, now) in found.items() if now is not before}
+            updates = {option: new for option, (old, new) in old_and_new.items() if new is not old}
             return value.model_copy(update=updates) if updates else value
-        case tuple() if any(isinstance(each, Table) for each in value):
-            changed = tuple([_changed(each, change) for each in value])
-            same = all(now is before for now, before in zip(changed, value, strict=True))
-            return value if same else changed
-        case Mapping() if any(isinstance(each, Table) for each in value.values()):
-            return {key: _changed(each, change) for key, each in value.items()}
+        case tuple() if any(isinstance(item, Table) for item in value):
+            new_items = tuple([_changed(item, change) for item in value])
+            is_unchanged = all(new is old for new, old in zip(new_items, value, strict=True))
+            return value if is_unchanged else new_items
+        case Mapping() if any(isinstance(item, Table) for item in value.values()):
+            return {key: _changed(item, change) for key, item in value.items()}
     return value

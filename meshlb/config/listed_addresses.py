@@ -1,4 +1,7 @@
-"""Reads the floating addresses of a configuration that may not be valid on this machine."""
+"""Reads the floating addresses of a configuration that may not be valid on this machine.
+
+A floating address is a virtual IP that moves to a live node.
+"""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -11,8 +14,8 @@ from meshlb.config.values.kinds import IpInterface
 
 def floating_in(document: Mapping[str, Any]) -> list[IpInterface]:
     """Return the valid items of `cluster.addresses`; the loader reports the others."""
-    found = []
+    addresses = []
     for _, text in paths.find(document, "cluster.addresses.*"):
         with suppress(ValueError):
-            found.append(ip_interface(str(text)))
-    return found
+            addresses.append(ip_interface(str(text)))
+    return addresses

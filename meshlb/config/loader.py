@@ -1,7 +1,8 @@
-"""Reads a configuration file into `Settings`, or reports all of its faults at once.
+"""Reads a configuration file into `Settings`, or reports all of its faults (errors) at once.
 
 It parses the TOML, merges in included files and the node's `own_file`, validates the result, and
-reads the named tokens and secrets. It opens no port, so it can run next to a live node.
+reads the named tokens and secrets. The `own_file` holds the options of one node, which override the
+file that all nodes share. The loader opens no port, so it can run next to a live node.
 """
 
 import os
@@ -46,7 +47,7 @@ OpenFile = Callable[[Path], BinaryIO]
 """Opens a file for reading, or raises `OSError`."""
 
 FurtherCheck = Callable[[checks.Document, Path], Iterator[str]]
-"""Yields the faults of a document, whose relative paths start at a directory."""
+"""A function that yields the faults of a document, given the base of its relative paths."""
 
 
 def _open(path: Path) -> BinaryIO:
@@ -64,36 +65,47 @@ def load(
     """Return the settings in the file at `path`; relative paths in it start at its directory.
 
     Args:
-        path: the path of the file; if it is a `DraftPath`, the drafts of all files are read.
+        path: the path of the file. If it is a `DraftPath`, all files are read with the new content
+            that is about to be committed.
         content: the content to use instead of that of the file.
-        guarded: whether other users must not choose which files are parsed; see `foreign_paths`.
-        also: finds further faults, which are reported together with the others.
+        guarded: whether to refuse a file that another user has chosen but may not read, for example
+            through a symbolic link; see `foreign_paths`.
+        also: a function that finds further faults, which are reported together with the others.
         checkout: if given, it records missing files, and they are not reported as faults.
 
     Raises:
-        ConfigError: the file has faults; the error has all of them, with their lines.
+        ConfigError: the file has faults; the error has all of them, with their line numbers.
     """
     path = (Path(path) if isinstance(path, str) else path).absolute()
-    open_file, open_own = _openers(path, guarded=guarded)
+    open_file, open_merged = _openers(path, guarded=guarded)
     try:
         text = text_of(path, read_content(path, open_file) if content is None else content)
     except ValueError as error:
         raise ConfigError([str(error)]) from None
+
     document = _document(text)
-    own = None
-    included = _include(document, path.parent, open_own, main=path.name)
+    own_file = None
+    included = _include(document, path.parent, open_merged, main=path.name)
     files = list(included.values())
     try:
-        own = _lay_own_file(document, path.parent, open_own, checkout)
-        _refuse_to_drop_routes(own, files)
+        own_file = _lay_own_file(document, path.parent, open_merged, checkout)
+        _refuse_to_drop_routes(own_file, files)
         settings = _settings(document, path.parent, also, checkout)
     except ConfigError as error:
-        raise ConfigError(origins.with_files_and_lines(error.faults, text, own, files)) from None
+        raise ConfigError(
+            origins.with_files_and_lines(error.faults, text, own_file, files)
+        ) from None
+
     if not settings.include:
         return settings
-    unmatched = tuple(each for each in settings.include if not includes.among(included, [each]))
-    empty = tuple(name for name, file in included.items() if not file.origins)
-    return settings.with_inclusion(Inclusion(origins.origins_of(files), unmatched, empty))
+    # Record what the warnings about included files need; see `advice`.
+    unmatched_patterns = tuple(
+        pattern for pattern in settings.include if not includes.among(included, [pattern])
+    )
+    empty_files = tuple(name for name, file in included.items() if not file.origins)
+    return settings.with_inclusion(
+        Inclusion(origins.origins_of(files), unmatched_patterns, empty_files)
+    )
 
 
 def parse(text: str, *, directory: Path) -> Settings:
@@ -109,23 +121,26 @@ def parse(text: str, *, directory: Path) -> Settings:
 
 
 def stated_in(path: Path, *, guarded: bool = False) -> dict[str, Any]:
-    """Return the file at `path`, merged with included files and the node's own file, unchecked.
+    """Return the TOML at `path`, merged with included files and the `own_file`, but not validated.
 
     Raises:
-        ConfigError: one of them cannot be read.
+        ConfigError: one of the files cannot be read.
     """
-    open_file, open_own = _openers(path, guarded=guarded)
+    open_file, open_merged = _openers(path, guarded=guarded)
     try:
         document = _document(_read(path, open_file))
     except ValueError as error:
         raise ConfigError([str(error)]) from None
-    _include(document, path.absolute().parent, open_own)
-    _lay_own_file(document, path.absolute().parent, open_own)
+    _include(document, path.absolute().parent, open_merged)
+    _lay_own_file(document, path.absolute().parent, open_merged)
     return document
 
 
 def _openers(path: Path, *, guarded: bool) -> tuple[OpenFile, OpenFile]:
-    """Return how to open the configuration at `path`, and the files that are merged into it."""
+    """Return two functions that open files.
+
+    The first is for the main file at `path`, and the second for the files that are merged into it.
+    """
     return (open_to_read, partial(open_to_read, named_in=path)) if guarded else (_open, _open)
 
 
@@ -141,20 +156,28 @@ def _document(text: str) -> dict[str, Any]:
 def _include(
     document: dict[str, Any], directory: Path, open_file: OpenFile, *, main: str = ""
 ) -> dict[str, IncludedFile]:
-    """Add the files that `document`, from the file `main`, includes; return them by their names.
+    """Merge the files that `document` includes into it, and return them by their names.
+
+    `main` is the name of the main file, which no `include` pattern may match.
 
     Raises:
-        ConfigError: some cannot be added. Further checks would only report what is missing then.
+        ConfigError: some files cannot be added. Loading stops then, because further checks would
+            only report what those files should have defined.
     """
     patterns = patterns_in(document)
-    for other in (main, *(str(name) for _, name in paths.find(document, "node.own_file"))):
-        spellings = os.path.relpath(str(directory / other), directory), str(directory / other)
-        if any(matches(each, name) for each in patterns for name in spellings):
-            raise ConfigError([f"include: must not match {other}; use a separate folder"])
+    # Neither the main file nor the `own_file` may be included, by a relative or an absolute path.
+    for reserved_name in (main, *(str(name) for _, name in paths.find(document, "node.own_file"))):
+        spellings = (
+            os.path.relpath(str(directory / reserved_name), directory),
+            str(directory / reserved_name),
+        )
+        if any(matches(pattern, name) for pattern in patterns for name in spellings):
+            raise ConfigError([f"include: must not match {reserved_name}; use a separate folder"])
     try:
         names = includes.find(patterns, directory)
     except ValueError as error:
         raise ConfigError([f"include: {error}"]) from None
+
     merger = includes.Merger(document)
     read = partial(read_content, open_file=open_file)
     files = dict[str, IncludedFile]()
@@ -162,9 +185,8 @@ def _include(
     for name in names:
         path = directory / name
         try:
-            files[name] = file = IncludedFile(
-                path, text_of(path, includes.read_file(path, read)), {}
-            )
+            text = text_of(path, includes.read_file(path, read))
+            files[name] = file = IncludedFile(path, text, origins={})
             faults += origins.in_file(file, merger.add(file, _document(file.text)))
         except ConfigError as error:
             faults += [f"{path}, {fault}" for fault in error.faults]
@@ -175,12 +197,16 @@ def _include(
     return files
 
 
-def _refuse_to_drop_routes(own: OwnFile | None, files: list[IncludedFile]) -> None:
-    """Raise `ConfigError` if the node's own file replaces a list with included routes."""
+def _refuse_to_drop_routes(own_file: OwnFile | None, files: list[IncludedFile]) -> None:
+    """Raise `ConfigError` if the `own_file` replaces a list of routes that has included ones."""
     for option_path, (path, _) in origins.origins_of(files).items():
-        if own is not None and (routes := option_path.rpartition("[")[0]) in own.origins:
+        # Without its index, the path of a route is that of its list: `listener[0].routes`.
+        if (
+            own_file is not None
+            and (list_path := option_path.rpartition("[")[0]) in own_file.origins
+        ):
             remedy = "move these routes to a file that is included by an absolute path"
-            raise ConfigError([f"{routes}: would replace the routes of {path}; {remedy}"])
+            raise ConfigError([f"{list_path}: would replace the routes of {path}; {remedy}"])
 
 
 def _lay_own_file(
@@ -189,31 +215,36 @@ def _lay_own_file(
     open_file: OpenFile,
     checkout: "Checkout | None" = None,
 ) -> OwnFile | None:
-    """Merge the `node.own_file` of `document` into it, if it names one."""
+    """Merge the file that `node.own_file` names into `document`, and return that file.
+
+    Return None if the document names none, or if a `checkout` lacks it.
+    """
     dns_command.refuse_in_common(document)
     node = document.get("node")
-    named = node.get("own_file") if isinstance(node, dict) else None
-    if not isinstance(named, str):
-        return None  # The schema refuses anything else.
-    path = directory / named
+    file_name = node.get("own_file") if isinstance(node, dict) else None
+    if not isinstance(file_name, str):
+        return None  # It is not set, or the schema reports its wrong type.
+    path = directory / file_name
     if checkout is not None and not os.path.exists(path):
         checkout.stand_in_for_own_file(document, path)
         return None
+
     try:
         text = _read(path, open_file)
     except ValueError as error:
         raise ConfigError([f"node.own_file: {error}"]) from None
     try:
-        stated = _document(text)
+        own_document = _document(text)
     except ConfigError as error:
         raise ConfigError([f"{path}, {fault}" for fault in error.faults]) from None
-    keep_common_seeds(document, stated, text)
-    own = OwnFile(path, text, lay_over(document, stated))
-    if "node.own_file" in own.origins:
+
+    keep_common_seeds(document, own_document, text)
+    own_file = OwnFile(path, text, lay_over(document, own_document))
+    if "node.own_file" in own_file.origins:
         raise ConfigError([f"{path}: sets `own_file`, which only the common file may do"])
-    if "include" in stated:
+    if "include" in own_document:
         raise ConfigError([f"{path}: sets `include`, which only the common file may do"])
-    return own
+    return own_file
 
 
 def _settings(
@@ -222,35 +253,38 @@ def _settings(
     also: FurtherCheck | None = None,
     checkout: "Checkout | None" = None,
 ) -> Settings:
+    """Return the settings in a merged document, or raise `ConfigError` with all of its faults."""
     for name in ("node", "admin"):
         document.setdefault(name, {})
-    found = list(checks.faults(document))
-    found += dns_command.faults(document, directory)
-    found += _read_named_files(document, directory)
-    if also is not None:
-        found += also(document, directory)
-    names = [str(name) for _, name in paths.find(document, "node.name")]
-    node_name = (names or [socket.gethostname()])[0]
-    if any(True for pattern in TLS for _ in paths.find(document, pattern)):
-        from meshlb.config.certificates import (
-            tls_faults,  # Importing it takes half as long as all the rest.
-        )
 
-        found += tls_faults.faults(document, directory, node_name=node_name)
+    faults = list(checks.faults(document))
+    faults += dns_command.faults(document, directory)
+    faults += _read_named_files(document, directory)
+    if also is not None:
+        faults += also(document, directory)
+    configured_names = [str(name) for _, name in paths.find(document, "node.name")]
+    node_name = (configured_names or [socket.gethostname()])[0]
+    if any(True for pattern in TLS for _ in paths.find(document, pattern)):
+        # Imported only here, because that takes half as long as all other imports together.
+        from meshlb.config.certificates import tls_faults
+
+        faults += tls_faults.faults(document, directory, node_name=node_name)
     if checkout is not None:
-        found = checkout.other_faults(found, document, directory)
+        faults = checkout.other_faults(faults, document, directory)
+
+    # The schema is applied even if there are faults already, so that all are reported at once.
     try:
         settings = Settings.model_validate(document, context={"directory": directory})
     except ValidationError as error:
         details = error.errors(include_url=False, include_context=False)
-        raise ConfigError(wording.in_order(wording.combined(found, details))) from None
-    if found:
-        raise ConfigError(wording.in_order(found))
+        raise ConfigError(wording.in_order(wording.combined(faults, details))) from None
+    if faults:
+        raise ConfigError(wording.in_order(faults))
     return settings
 
 
 BLOCKS: Final = (b"", b"!", b"*")
-"""How the hash of a blocked user begins, as in shadow(5); an empty hash blocks too."""
+"""The first byte of a blocked user's hash, as in shadow(5); an empty hash blocks too."""
 
 
 def read_token(path: Path, open_file: OpenFile = _open) -> str:
@@ -269,8 +303,8 @@ def read_secrets(path: Path) -> list[bytes]:
     """Return the secrets in a `secrets_file`, in order.
 
     Raises:
-        ValueError: the file cannot be read, or a line is not a secret; the message only has its
-            number.
+        ValueError: the file cannot be read, or a line is not a secret. The message gives the line's
+            number, and not its content.
     """
     secrets: list[bytes] = []
     for number, line in enumerate(_read(path).splitlines(), start=1):
@@ -286,30 +320,32 @@ def read_secrets(path: Path) -> list[bytes]:
 
 
 def read_users(path: Path) -> dict[str, bytes]:
-    """Return the hash of each user in a file in `htpasswd` format; see `password_hashes`.
+    """Return the password hash of each user in a file in `htpasswd` format.
 
     As with Apache and nginx, the first line of a user applies: so a new line above the old one
-    changes a password, or blocks a user (`NAME:!`). The result omits blocked users.
+    changes a password, or blocks a user (`NAME:!`). The result omits blocked users. See
+    `password_hashes` for the formats of hashes.
 
     Raises:
-        ValueError: the file cannot be read, or a line is malformed; the message only has its
-            number.
+        ValueError: the file cannot be read, or a line is malformed. The message gives the line's
+            number, and not its content.
     """
     users: dict[str, bytes] = {}
     for number, line in enumerate(map(str.strip, _read(path).splitlines()), start=1):
-        name, colon, stated = line.partition(":")
+        name, colon, after_name = line.partition(":")
         if not line or line.startswith("#") or name in users:
             continue
-        hashed = stated.partition(":")[0].strip().encode()  # A comment may follow.
-        if colon and name and hashed[:1] in BLOCKS:
-            users[name] = b""
+        password_hash = after_name.partition(":")[0].strip().encode()  # A comment may follow.
+        if colon and name and password_hash[:1] in BLOCKS:
+            users[name] = b""  # The entry makes later lines of this user be ignored.
             continue
-        if fault := fault_of(hashed if name and name.isprintable() else b""):
+        # A line without a valid name is reported like one without a hash.
+        if fault := fault_of(password_hash if name and name.isprintable() else b""):
             raise ValueError(f"{path}, line {number}: {fault}")
-        users[name] = hashed
+        users[name] = password_hash
     if not users:
         raise ValueError(f"{path}: has no users; to admit nobody, add a line NAME:!")
-    return {name: hashed for name, hashed in users.items() if hashed}
+    return {name: password_hash for name, password_hash in users.items() if password_hash}
 
 
 def read_credentials(path: Path) -> bytes:
@@ -331,7 +367,8 @@ def read_folder(path: Path) -> None:
         ValueError: it is not a folder, or cannot be entered.
     """
     try:
-        os.stat(f"{path}/.")  # `pathlib` would drop the dot.
+        # Looking up "." fails unless the folder can be entered. `pathlib` would drop the dot.
+        os.stat(f"{path}/.")
     except OSError as error:
         raise ValueError(f"{path}: expected a folder: {error.strerror or error}") from None
 
@@ -357,7 +394,10 @@ def read_content(path: Path, open_file: OpenFile = _open) -> bytes:
 
 
 def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str]:
-    """Check the named files, and put the secrets into the document; yield a line for each fault."""
+    """Check that the files which `document` names can be read; yield a message for each fault.
+
+    This also copies the secrets of `cluster.secrets_file` into the document's `cluster.secrets`.
+    """
     for pattern, reader in READERS.items():
         for option_path, raw in paths.find(document, pattern):
             if isinstance(raw, str):
@@ -379,16 +419,19 @@ def _read_named_files(document: dict[str, Any], directory: Path) -> Iterator[str
 
 def _repeated_tokens(document: dict[str, Any], directory: Path) -> Iterator[str]:
     """Find admin tokens that are equal, so that a node could not tell their holders apart."""
-    seen: dict[str, str] = {}
+    option_by_token: dict[str, str] = {}
     for pattern in ("admin.token_file", "admin.tokens.*.token_file"):
         for option_path, raw in paths.find(document, pattern):
-            here = paths.show(option_path)
+            option = paths.show(option_path)
             try:
-                first = seen.setdefault(read_token(directory / raw), here)
+                first_option = option_by_token.setdefault(read_token(directory / raw), option)
             except (ValueError, TypeError):
                 continue  # Other checks report this.
-            if first != here:
-                yield f"{here}: has the same token as {first}; `meshlb keygen` prints a new one"
+            if first_option != option:
+                yield (
+                    f"{option}: has the same token as {first_option};"
+                    " `meshlb keygen` prints a new one"
+                )
 
 
 READERS: Final[Mapping[str, Callable[[Path], object]]] = {
@@ -404,4 +447,7 @@ READERS: Final[Mapping[str, Callable[[Path], object]]] = {
     "listener.*.parents.*.credentials_file": read_credentials,
     "listener.*.routes.*.files": read_folder,
 }
-"""The functions that check the named files; the node reads the files again when it needs them."""
+"""For each option that names a file, the function that checks it.
+
+The results are discarded: the node reads the files again when it needs them.
+"""

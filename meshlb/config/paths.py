@@ -1,6 +1,8 @@
-"""Paths of options: formats them, and looks them up in the schema or in a parsed TOML document.
+"""Formats option paths, and looks them up in the schema or in a parsed TOML document.
 
-Such a path is a tuple of keys and indices: `("pool", "app", "backend", 1, "address")`.
+An option path is a tuple of keys and indices: `("pool", "app", "backend", 1, "address")`. In the
+schema, it leads either to a `ValueKind`, which describes a single value, or to a `Table` class,
+which describes a TOML table.
 """
 
 import re
@@ -18,15 +20,15 @@ OptionPath = tuple[str | int, ...]
 
 
 def show(option_path: OptionPath, *below: str | int) -> str:
-    """Format a path, or one `below` it, in the usual notation: `pool.app.backend[1].address`."""
-    shown = ""
+    """Format a path, with the parts `below` appended, as in `pool.app.backend[1].address`."""
+    text = ""
     for part in (*option_path, *below):
         if isinstance(part, int):
-            shown += f"[{part}]"
+            text += f"[{part}]"
         else:
-            bare = re.fullmatch(r"[A-Za-z0-9_-]+", part, re.ASCII) is not None
-            shown += ("." if shown else "") + (part if bare else f'"{part}"')
-    return shown
+            is_bare_key = re.fullmatch(r"[A-Za-z0-9_-]+", part, re.ASCII) is not None
+            text += ("." if text else "") + (part if is_bare_key else f'"{part}"')
+    return text
 
 
 def toml_key(name: str, field: FieldInfo) -> str:
@@ -40,9 +42,9 @@ def inner(annotation: Any) -> Any:
     `Annotated`, `| None` and a surrounding collection are removed. Literals become a choice.
     """
     if get_origin(annotation) is Annotated:
-        for extra in annotation.__metadata__:
-            if isinstance(extra, ValueKind):
-                return extra
+        for metadata in annotation.__metadata__:
+            if isinstance(metadata, ValueKind):
+                return metadata
         return inner(annotation.__origin__)
     if get_origin(annotation) is Literal:
         return choice(get_args(annotation))
@@ -52,20 +54,24 @@ def inner(annotation: Any) -> Any:
         return inner(get_args(annotation)[0])
     if get_origin(annotation) is Mapping:
         return inner(get_args(annotation)[1])
-    options = [option for option in get_args(annotation) if option is not NoneType]
-    return inner(options[0]) if len(options) == 1 else annotation
+    # What remains may be `X | None`.
+    alternatives = [
+        alternative for alternative in get_args(annotation) if alternative is not NoneType
+    ]
+    return inner(alternatives[0]) if len(alternatives) == 1 else annotation
 
 
 def option(field: FieldInfo) -> Any:
-    """Return the `ValueKind` or `Table` class of a field; pydantic moves metadata to the field."""
-    for extra in field.metadata:
-        if isinstance(extra, ValueKind):
-            return extra
+    """Return the `ValueKind` or `Table` class of a field's values."""
+    # pydantic moves the metadata of an outermost `Annotated` from the annotation to the field.
+    for metadata in field.metadata:
+        if isinstance(metadata, ValueKind):
+            return metadata
     return inner(field.annotation)
 
 
 def is_many(field: FieldInfo) -> str:
-    """Return `"list"` for a list, `"map"` for tables with names, else the empty string."""
+    """Return "list" if the field is a list, "map" if it holds named tables, and "" otherwise."""
     origin = get_origin(field.annotation)
     return "list" if origin is tuple else "map" if origin is Mapping else ""
 
@@ -76,16 +82,21 @@ def at(table: type[Table], option_path: OptionPath) -> Any:
 
 
 def many_at(table: type[Table], option_path: OptionPath) -> str:
-    """Return `"list"` or `"map"` if `option_path` is a whole collection, else the empty string."""
+    """Return "list" or "map" if `option_path` leads to such a collection, and "" otherwise."""
     return _walk(table, option_path)[1]
 
 
 def _walk(table: type[Table], option_path: OptionPath) -> tuple[Any, str]:
+    """Follow a path through the schema, and return the results of `at` and `many_at`.
+
+    Return (None, "") if the schema has no such option.
+    """
     current: Any = table
-    many = ""
+    collection = ""
     for part in option_path:
-        if many:
-            many = ""
+        if collection:
+            # This part is a list index or a table's name, and not a key of the schema.
+            collection = ""
             continue
         if not (isinstance(current, type) and issubclass(current, Table)):
             return None, ""
@@ -94,8 +105,8 @@ def _walk(table: type[Table], option_path: OptionPath) -> tuple[Any, str]:
             return None, ""
         field = fields[str(part)]
         current = option(field)
-        many = is_many(field)
-    return current, many
+        collection = is_many(field)
+    return current, collection
 
 
 def known_keys(table: type[Table]) -> list[str]:
@@ -113,26 +124,28 @@ def find(document: object, pattern: str) -> Iterator[tuple[OptionPath, Any]]:
 
 
 def _find(
-    value: object, rest: list[str], option_path: OptionPath
+    value: object, pattern_parts: list[str], option_path: OptionPath
 ) -> Iterator[tuple[OptionPath, Any]]:
-    if not rest:
+    if not pattern_parts:
         yield option_path, value
-    elif rest[0] == "*":
+    elif pattern_parts[0] == "*":
         children: Any = ()
         if isinstance(value, Mapping):
             children = value.items()
         elif isinstance(value, list):
             children = enumerate(value)
         for key, child in children:
-            yield from _find(child, rest[1:], (*option_path, key))
-    elif isinstance(value, Mapping) and rest[0] in value:
-        yield from _find(value[rest[0]], rest[1:], (*option_path, rest[0]))
+            yield from _find(child, pattern_parts[1:], (*option_path, key))
+    elif isinstance(value, Mapping) and pattern_parts[0] in value:
+        yield from _find(
+            value[pattern_parts[0]], pattern_parts[1:], (*option_path, pattern_parts[0])
+        )
 
 
 def texts(document: object) -> Iterator[str]:
-    """Yield all texts in a document, or in a part of one."""
+    """Yield all string values in a document, or in a part of one."""
     if isinstance(document, str):
         yield document
     elif isinstance(document, list | Mapping):
-        for each in document.values() if isinstance(document, Mapping) else document:
-            yield from texts(each)
+        for child in document.values() if isinstance(document, Mapping) else document:
+            yield from texts(child)

@@ -1,7 +1,8 @@
 """Removes secrets from a configuration before it appears in a log, a response or a report.
 
-Everything is removed that is not known to be harmless: a value stays if its kind is public, and an
-address keeps its host, its path and the names of its parameters.
+Everything is removed that is not known to be harmless. A value stays only if its `ValueKind` is
+marked as public. A URL keeps its host, its path and the names of its parameters, so
+`https://user:pw@host/a?key=1` becomes `https://…@host/a?key=…`.
 """
 
 import re
@@ -26,15 +27,17 @@ _parts = re.compile(r"[^\s\"'?#&=,;/]+").findall
 
 
 def redact(text: str) -> str:
-    """Return `text` without the logins and parameter values of the addresses in it."""
+    """Return `text` without the user names, passwords and parameter values of the URLs in it."""
     return _queries.sub(_without_values, _logins.sub("…@", text))
 
 
 def _without_values(query: re.Match[str]) -> str:
+    """Redact a query or a fragment. Parameter names stay, and so do placeholders like `{host}`."""
+    # `query[0]` is the whole match, which begins with "?" or "#".
     pairs = [pair.partition("=") for pair in query[0][1:].split("&")]
     redacted = [
-        name + sign + (value if _is_placeholder(value) else "…") if sign else "…"
-        for name, sign, value in pairs
+        name + equals + (value if _is_placeholder(value) else "…") if equals else "…"
+        for name, equals, value in pairs
     ]
     return query[0][0] + "&".join(redacted)
 
@@ -44,28 +47,28 @@ def redact_settings(document: Any, directory: Path, option_path: OptionPath = ()
 
     Names remain, including those of header fields. Relative paths start at `directory`.
     """
-    option = paths.at(Settings, option_path)
-    is_one = (
-        isinstance(option, ValueKind)
-        and option.is_public
-        and not paths.many_at(Settings, option_path)
+    kind = paths.at(Settings, option_path)
+    is_public_value = (
+        isinstance(kind, ValueKind) and kind.is_public and not paths.many_at(Settings, option_path)
     )
-    if is_one and _is_allowed(option, document, directory):
+    if is_public_value and _is_allowed(kind, document, directory):
         return redact(document) if isinstance(document, str) else document
+    # A table or a list is redacted item by item. Any other value is private, unknown or invalid.
     if isinstance(document, Mapping):
         return {
-            name: redact_settings(each, directory, (*option_path, name))
-            for name, each in document.items()
+            name: redact_settings(item, directory, (*option_path, name))
+            for name, item in document.items()
         }
     if isinstance(document, list):
         return [
-            redact_settings(each, directory, (*option_path, n)) for n, each in enumerate(document)
+            redact_settings(item, directory, (*option_path, index))
+            for index, item in enumerate(document)
         ]
     return LEFT_OUT
 
 
 def _is_allowed(kind: ValueKind, value: object, directory: Path) -> bool:
-    """Return whether `value` is allowed; one that is not may be anything, even a secret."""
+    """Return whether `value` is valid; an invalid value may be anything, even a secret."""
     try:
         kind.read(value, directory)
     except ValueError:
@@ -73,7 +76,12 @@ def _is_allowed(kind: ValueKind, value: object, directory: Path) -> bool:
     return True
 
 
-def redacted_parts(document: Any, shown: Any) -> set[str]:
-    """Return the parts of texts that `redact_settings` has removed, to find them elsewhere."""
-    present, allowed = (set(_parts("\n".join(paths.texts(each)))) for each in (document, shown))
-    return {part for part in present - allowed if len(part) >= HIDDEN_CHARACTERS_MIN}
+def redacted_parts(document: Any, redacted: Any) -> set[str]:
+    """Return the words that `redact_settings` has removed, so that they can be found elsewhere.
+
+    `document` is the original configuration, and `redacted` is its redacted form.
+    """
+    original_words, remaining_words = (
+        set(_parts("\n".join(paths.texts(version)))) for version in (document, redacted)
+    )
+    return {word for word in original_words - remaining_words if len(word) >= HIDDEN_CHARACTERS_MIN}

@@ -1,6 +1,6 @@
-"""Lists the tables and options with their texts, and formats them for `meshlb options`.
+"""Lists the tables and options with their descriptions, and formats them for `meshlb options`.
 
-All text about an option comes from the schema or from its kind.
+All text about an option comes from its docstring in the schema, or from its `ValueKind`.
 """
 
 import ast
@@ -51,7 +51,13 @@ address = "127.0.0.1:9001"
 
 
 class Chapter(NamedTuple):
-    """A table at one place in the file; `title` is its TOML header, or empty for the whole file."""
+    """The part of the reference about one TOML table.
+
+    Attributes:
+        title: the table's TOML header, such as `[pool.NAME]`; empty for the top level of the file.
+        table: the table's class in the schema.
+        field: the field of the parent table that holds it; None for the top level.
+    """
 
     title: str
     table: type[Table]
@@ -67,19 +73,19 @@ class Chapter(NamedTuple):
 def tables(
     table: type[Table] = Settings, title: str = "", field: FieldInfo | None = None
 ) -> Iterator[Chapter]:
-    """Yield a table, and then all tables within it."""
+    """Yield the chapter of a table, and then those of all tables within it."""
     chapter = Chapter(title, table, field, [])
-    inner = {}
-    for name, each in table.model_fields.items():
-        key = paths.toml_key(name, each)
-        if isinstance(paths.option(each), ValueKind):
-            chapter.options.append((key, each, prose(docstrings_of(table)[name])))
+    nested_tables = {}
+    for name, child_field in table.model_fields.items():
+        key = paths.toml_key(name, child_field)
+        if isinstance(paths.option(child_field), ValueKind):
+            chapter.options.append((key, child_field, prose(docstrings_of(table)[name])))
         else:
-            inner[f"{chapter.path}.{key}".removeprefix(".")] = each
+            nested_tables[f"{chapter.path}.{key}".removeprefix(".")] = child_field
     yield chapter
-    for path, each in inner.items():
-        header = {"list": "[[{}]]", "map": "[{}.NAME]", "": "[{}]"}[paths.is_many(each)]
-        yield from tables(paths.option(each), header.format(path), each)
+    for path, child_field in nested_tables.items():
+        header = {"list": "[[{}]]", "map": "[{}.NAME]", "": "[{}]"}[paths.is_many(child_field)]
+        yield from tables(paths.option(child_field), header.format(path), child_field)
 
 
 def render() -> str:
@@ -97,19 +103,20 @@ def render() -> str:
 
 @cache
 def docstrings_of(cls: type) -> Mapping[str, str]:
-    """Return the docstring below each field in the source; Python itself does not keep it."""
+    """Return the docstring below each field of `cls`, from the source, as Python drops them."""
     (definition,) = ast.parse(inspect.getsource(cls)).body
     assert isinstance(definition, ast.ClassDef)
-    found: dict[str, str] = {}
-    for written in reversed(definition.bases):  # A `TypedDict` does not keep its bases either.
-        base = getattr(sys.modules[cls.__module__], ast.unparse(written))
+    docstrings: dict[str, str] = {}
+    # The bases are taken from the source too, because a `TypedDict` does not keep them.
+    for base_expression in reversed(definition.bases):
+        base = getattr(sys.modules[cls.__module__], ast.unparse(base_expression))
         if base.__module__.startswith("meshlb."):
-            found |= docstrings_of(base)
-    for field, text in pairwise(definition.body):
-        match field, text:
+            docstrings |= docstrings_of(base)
+    for field, next_statement in pairwise(definition.body):
+        match field, next_statement:
             case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(docstring))):
-                found[name] = docstring
-    return found
+                docstrings[name] = docstring
+    return docstrings
 
 
 def _option(key: str, field: FieldInfo, text: str) -> Iterator[str]:
@@ -124,17 +131,18 @@ def _option(key: str, field: FieldInfo, text: str) -> Iterator[str]:
 
 
 def _declared(field: FieldInfo) -> Iterator[str]:
-    """Yield the lines that say what an option is, and for which protocols."""
+    """Yield the lines with an option's role, such as condition or action, and its protocols."""
     if (declared := declaration_of(field)) is None:
         return
     if declared.role is not None:
         yield f"- Kind: {declared.role}.\n"
-    yield f"- Protocols: {', '.join(f'`{each}`' for each in declared.protocols)}.\n"
+    yield f"- Protocols: {', '.join(f'`{protocol}`' for protocol in declared.protocols)}.\n"
 
 
 def default_of(field: FieldInfo, kind: ValueKind) -> str:
     """Return the default of an option in words."""
     extra = field.json_schema_extra
+    # A field can have its own wording for its default, under the key "shown".
     if isinstance(extra, dict) and "shown" in extra:
         return str(extra["shown"])
     value: Any = field.default
@@ -148,7 +156,7 @@ def default_of(field: FieldInfo, kind: ValueKind) -> str:
 
 
 def prose(text: str | None) -> str:
-    """Return each paragraph as one line, and code blocks unchanged."""
+    """Join the lines of each paragraph of a docstring; code blocks stay unchanged."""
     blocks = inspect.cleandoc(text or "").split("\n\n")
     return "\n\n".join(
         block if block.startswith("```") else " ".join(block.split()) for block in blocks

@@ -1,7 +1,7 @@
 """The options that each release lacks, so that a configuration can be checked before a downgrade.
 
-`tests/test_release_lists.py` compares these lists with the recorded schema of each release. A
-release lists itself, because newer members of its cluster ask for it.
+`tests/test_release_lists.py` compares these lists with the recorded schema of each release. The
+current release is listed too, because newer members of its cluster ask for a check against it.
 """
 
 import json
@@ -40,7 +40,7 @@ VALUES_UNKNOWN_TO: Final[Mapping[str, tuple[tuple[str, str | int], ...]]] = {
     "0.5.0": (*_VALUES_SINCE_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
     "0.5.1": (*_VALUES_SINCE_0_5_1, ("pool.*.old_proxy.hash", "nginx-consistent")),
 }
-"""Release -> the (option, value) pairs where it knows the option but refuses the value."""
+"""For each release, the (option, value) pairs whose option it knows, but not the value."""
 
 UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.4.1": (
@@ -52,6 +52,7 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
         "webhook.format",
         "webhook.heartbeat",
         "webhook.heartbeat_url",
+        # This release lacks all of `old_proxy`, which is listed above.
         *(option for option in _SINCE_0_5_1 if ".old_proxy." not in option),
     ),
     "0.5.0": ("cluster.on_sickness", *_SINCE_0_5_1),
@@ -63,20 +64,22 @@ UNKNOWN_TO: Final[Mapping[str, tuple[str, ...]]] = {
     "0.8.0": (),
     "0.8.1": (),
 }
+"""For each release, the patterns of the options that it does not have."""
 
 
 def unknown_options(release: str, document: Document, directory: Path) -> Iterator[str]:
-    """Yield a fault for each option of `document` that `release` would not accept."""
+    """Yield an error message for each option of `document` that `release` would not accept."""
     for pattern in UNKNOWN_TO[release]:
         for option_path, _ in paths.find(document, pattern):
             yield (
                 f"{paths.show(option_path)}: meshlb {release} does not have this option; remove it"
             )
-    for pattern, unknown in VALUES_UNKNOWN_TO.get(release, ()):
+    for pattern, unknown_value in VALUES_UNKNOWN_TO.get(release, ()):
         for option_path, value in paths.find(document, pattern):
-            if value == unknown:
-                shown = f"{paths.show(option_path)} = {json.dumps(value)}"
-                yield f"{shown}: meshlb {release} does not have this value; choose another one"
+            if value == unknown_value:
+                setting = f"{paths.show(option_path)} = {json.dumps(value)}"
+                yield f"{setting}: meshlb {release} does not have this value; choose another one"
+
     if tuple(map(int, release.split("."))) <= (0, 7, 1):
         yield from _tcp_checks_of_udp_pools(release, document)
     for key in ("url", "url_file") if release == "0.4.1" else ():
@@ -88,10 +91,16 @@ def unknown_options(release: str, document: Document, directory: Path) -> Iterat
 
 
 def _tcp_checks_of_udp_pools(release: str, document: Document) -> Iterator[str]:
-    only_by_udp = pools_reached_only_by_udp(document)
-    with_path = {option_path[1] for option_path, _ in paths.find(document, "pool.*.health.path")}
+    """Find health checks by plain TCP in UDP-only pools, which releases up to 0.7.1 refuse."""
+    udp_only_pools = pools_reached_only_by_udp(document)
+    # Item 1 of each option path is the name of the pool.
+    http_checked = {option_path[1] for option_path, _ in paths.find(document, "pool.*.health.path")}
     for option_path, protocol in paths.find(document, "pool.*.health.protocol"):
-        if protocol == "tcp" and option_path[1] in only_by_udp and option_path[1] not in with_path:
+        if (
+            protocol == "tcp"
+            and option_path[1] in udp_only_pools
+            and option_path[1] not in http_checked
+        ):
             yield (
                 f'{paths.show(option_path)} = "tcp": '
                 f"meshlb {release} refuses this in a pool that only"

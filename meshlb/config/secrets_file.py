@@ -1,7 +1,8 @@
 """Writes a `secrets_file`: the copy of the keyring from which a node with an empty disk starts.
 
-It has one base64 secret on each line. A comment records a pending `keys rotate --stolen`; releases
-up to 0.4.1 skip it like any other comment.
+The keyring is the list of secrets with which the members of a cluster authenticate each other. The
+file has one base64 secret on each line. While `meshlb keys rotate --stolen` is unfinished, a
+comment in the file records that; releases up to 0.4.1 skip it like any other comment.
 """
 
 import base64
@@ -27,15 +28,16 @@ class Theft(NamedTuple):
     """The note of `meshlb keys rotate --stolen` that all secrets but one are stolen."""
 
     new_id: KeyId
+    """The id of the new secret, which is the only one that is not stolen."""
     members: tuple[NodeName, ...] = ()
-    """The members that must have the new secret before the stolen ones are dropped; () is all."""
+    """The members that must have the new secret before the stolen ones go; empty means all."""
 
     def __str__(self) -> str:
         return " ".join((f"# Stolen, except for {self.new_id.hex()}. Waiting for:", *self.members))
 
 
 def comments_in(path: Path | None) -> list[str]:
-    """Return the comments in a file; the loader reports if it cannot be read."""
+    """Return the comment lines of a file; none if it is unreadable, which the loader reports."""
     with suppress(ValueError):
         text = text_of(path, read_content(path, open_to_read)) if path else ""
         return [line for line in text.splitlines() if line.startswith("#")]
@@ -44,15 +46,25 @@ def comments_in(path: Path | None) -> list[str]:
 
 def theft_in(path: Path | None) -> Theft | None:
     """Return the note that `keys rotate --stolen` has left in a file, or None."""
-    for found in filter(None, map(_THEFT.fullmatch, comments_in(path))):
-        return Theft(KeyId(bytes.fromhex(found[1])), tuple(map(NodeName, found[2].split())))
+    for match in filter(None, map(_THEFT.fullmatch, comments_in(path))):
+        return Theft(KeyId(bytes.fromhex(match[1])), tuple(map(NodeName, match[2].split())))
     return None
 
 
 def with_secrets(path: Path, secrets: Sequence[bytes], theft: Theft | None = None) -> NewFile:
-    """Return the file with other secrets; its owner, its mode and the operator's comments stay."""
-    kept = [line for line in comments_in(path) if line != HEADER and not _THEFT.fullmatch(line)]
-    lines = [*(base64.b64encode(each).decode() for each in secrets), *kept, HEADER, theft]
+    """Return a new version of the file with these `secrets`, and with the note `theft` if given.
+
+    The file's owner and mode stay, and so do the operator's comments.
+    """
+    operator_comments = [
+        line for line in comments_in(path) if line != HEADER and not _THEFT.fullmatch(line)
+    ]
+    lines = [
+        *(base64.b64encode(secret).decode() for secret in secrets),
+        *operator_comments,
+        HEADER,
+        theft,
+    ]
     return NewFile.in_place_of(path, "".join(f"{line}\n" for line in lines if line).encode())
 
 
@@ -62,33 +74,40 @@ def update(
     is_over: Callable[[Theft], bool],
     note_for: Callable[[tuple[bytes, ...]], Theft | None],
 ) -> tuple[bytes, ...]:
-    """Replace the file's secrets, some of which may await a reload, with `change(secrets)`.
+    """Replace the file's secrets with `change(secrets)`.
 
-    If the file has a note from `keys rotate --stolen`, write nothing until `is_over(note)` is true.
-    Then `note_for(new_secrets)` returns the note to keep, or None to remove it.
+    The file may hold secrets that the node has not loaded yet. If it has a note from
+    `keys rotate --stolen`, nothing is written until `is_over(note)` is true. Then
+    `note_for(new_secrets)` returns the note to keep, or None to remove it.
 
     Returns:
-        The secrets in the file. It stays as it is if its mode is read-only, or during a theft.
+        The secrets that the file has afterwards. It is not changed if its mode is read-only, or
+        while the recovery from a theft is unfinished.
 
     Raises:
         OSError, ValueError: the file cannot be read or replaced.
     """
-    listed = tuple(read_secrets(path))
+    old_secrets = tuple(read_secrets(path))
     theft = theft_in(path)
-    wanted = change(listed)
-    about = path.stat()
-    note = theft and note_for(wanted)
-    is_due = (wanted, note) != (listed, theft) and (theft is None or is_over(theft))
-    if not (is_due and about.st_mode & stat.S_IWUSR):
-        return listed
-    new = with_secrets(path, wanted, note)
+    new_secrets = change(old_secrets)
+    status = path.stat()
+    new_note = theft and note_for(new_secrets)
+    should_write = (new_secrets, new_note) != (old_secrets, theft) and (
+        theft is None or is_over(theft)
+    )
+    if not (should_write and status.st_mode & stat.S_IWUSR):
+        return old_secrets
+
+    new_file = with_secrets(path, new_secrets, new_note)
     try:
-        _replace(path, new)
-    except PermissionError:  # Only root can give a file away. No other group may get to read it.
-        _replace(path, new._replace(owner=(-1, about.st_gid)))
-    return wanted
+        _replace(path, new_file)
+    except PermissionError:
+        # Only root can give a file to another owner, so become its owner (-1). The group has to
+        # stay, so that no other group gets to read the secrets.
+        _replace(path, new_file._replace(owner=(-1, status.st_gid)))
+    return new_secrets
 
 
 def _replace(path: Path, new: NewFile) -> None:
-    with drafts(path, {path: new}) as made:
-        made.commit()
+    with drafts(path, {path: new}) as staged:
+        staged.commit()

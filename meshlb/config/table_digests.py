@@ -30,38 +30,48 @@ OF_ONE_NODE: Final = {
     "pool": ("resolvers",),
     **dict.fromkeys(("redis", "pubsub"), ("bind", "tls", "access_log")),
 }
-"""The options in which nodes may differ, by the key of their table."""
+"""The options in which nodes may differ, by the key of their table; "" is the top level."""
 
 ORDERED: Final = frozenset(("sticky", "step", "access", "parents", "routes"))
-"""The lists whose order has a meaning."""
+"""The keys of the lists whose order matters. Other lists are sorted before hashing."""
 
 
 class _Option(NamedTuple):
-    """What the schema says about a key."""
+    """What the schema says about one option of a table."""
 
     kind: Any
     """A `ValueKind`, or the class of a table."""
     many: str
-    """See `paths.is_many`."""
+    """The collection that holds the option's values: "list", "map", or "" for a single value."""
     default: object
     """The default, in the form that `_essence` returns."""
 
 
 def table_digests(content: bytes, included: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the digests of a valid file with its `included` ones, by names such as `pool.app`."""
+    """Return the digest of each table of a valid configuration, by names such as `pool.app`.
+
+    `content` is the main file, and `included` holds the content of its included files.
+    """
     document = document_of(content)
     merger = Merger(document)
-    for name, each in included.items():
-        merger.add(IncludedFile(Path(name), "", {}), document_of(each))
-    # The node's own file may have all of `[cluster]`.
-    tables = _table(Settings, {"cluster": {}, **document}, "")
-    found = {paths.show(option_path): each for option_path, each in paths.find(tables, "pool.*")}
+    for name, included_content in included.items():
+        merger.add(IncludedFile(Path(name), "", {}), document_of(included_content))
+
+    # `[cluster]` is hashed even if it is absent here, as the node's `own_file` may have all of it.
+    tables = _table(Settings, {"cluster": {}, **document}, key="")
+
+    # Each pool and each listener gets a digest of its own, and so does each other top-level table.
+    tables_by_name = {
+        paths.show(option_path): pool for option_path, pool in paths.find(tables, "pool.*")
+    }
     for option_path, name in paths.find(tables, "listener.*.name"):
-        found[paths.show(("listener", str(name)))] = tables["listener"][option_path[1]]
-    found |= {key: each for key, each in tables.items() if key not in ("pool", "listener")}
+        tables_by_name[paths.show(("listener", str(name)))] = tables["listener"][option_path[1]]
+    tables_by_name |= {
+        key: table for key, table in tables.items() if key not in ("pool", "listener")
+    }
     return {
-        name: hashlib.sha256(ascii(each).encode()).digest()[:DIGEST_BYTES]
-        for name, each in found.items()
+        name: hashlib.sha256(ascii(table).encode()).digest()[:DIGEST_BYTES]
+        for name, table in tables_by_name.items()
     }
 
 
@@ -70,40 +80,56 @@ def _options(table: type[Table], key: str) -> dict[str, _Option]:
     """Return the options that are compared in the table at `key`."""
     options = {}
     for name, field in table.model_fields.items():
-        many = paths.is_many(field)
-        default = [] if field.default == () else {} if field.default_factory else field.default
-        options[paths.toml_key(name, field)] = _Option(paths.option(field), many, default)
-    return {name: each for name, each in options.items() if name not in OF_ONE_NODE.get(key, ())}
+        collection = paths.is_many(field)
+        # Empty collections are written as TOML parses them, so that they compare equal.
+        if field.default == ():
+            default: object = []
+        elif field.default_factory:
+            default = {}
+        else:
+            default = field.default
+        options[paths.toml_key(name, field)] = _Option(paths.option(field), collection, default)
+    return {
+        name: option for name, option in options.items() if name not in OF_ONE_NODE.get(key, ())
+    }
 
 
-def _table(table: type[Table], stated: Mapping[str, Any], key: str) -> dict[str, Any]:
+def _table(table: type[Table], raw_table: Mapping[str, Any], key: str) -> dict[str, Any]:
     """Return a table's options, normalized by `_essence`, without those at their defaults."""
     options = _options(table, key)
-    found = {}
-    for name in sorted(stated.keys() & options):
-        kind, many, default = options[name]
-        if (value := _essence(kind, stated[name], name, many)) != default:
-            found[name] = value
-    if isinstance(found.get("routes"), list) and not found.get("first_route_wins"):
-        found["routes"].sort(key=_fixed_part)
-    return found
+    normalized = {}
+    for name in sorted(raw_table.keys() & options):
+        kind, collection, default = options[name]
+        if (value := _essence(kind, raw_table[name], name, collection)) != default:
+            normalized[name] = value
+    # Without `first_route_wins` the most specific route wins, so most of the order is irrelevant.
+    if isinstance(normalized.get("routes"), list) and not normalized.get("first_route_wins"):
+        normalized["routes"].sort(key=_fixed_part)
+    return normalized
 
 
 def _fixed_part(route: object) -> list[str]:
-    """Return a route's sort key: [host, path], with "" for patterns. Ties keep their order."""
+    """Return a route's sort key: [host, path], with "" in place of a pattern with `*`.
+
+    Routes with equal keys keep their order.
+    """
     texts = [str(route.get(key, "")) for key in ("host", "path")] if isinstance(route, dict) else []
     return ["" if "*" in text else text for text in texts]
 
 
-def _essence(kind: Any, stated: Any, key: str, many: str = "") -> Any:
-    """Normalize a value for hashing. It may be invalid, if the node's own file overrides it."""
-    if isinstance(stated, list):
-        items = [_essence(kind, each, key) for each in stated]
+def _essence(kind: Any, raw: Any, key: str, collection: str = "") -> Any:
+    """Normalise the value of the option `key` for hashing.
+
+    The value may be invalid, if the node's `own_file` overrides it.
+    """
+    if isinstance(raw, list):
+        items = [_essence(kind, item, key) for item in raw]
         return items if key in ORDERED else sorted(items, key=ascii)
-    if isinstance(stated, dict):
-        if many != "map" and isinstance(kind, type) and issubclass(kind, Table):
-            return _table(kind, stated, key)
-        return {name: _essence(kind, stated[name], key) for name in sorted(stated)}
+    if isinstance(raw, dict):
+        if collection != "map" and isinstance(kind, type) and issubclass(kind, Table):
+            return _table(kind, raw, key)
+        return {name: _essence(kind, raw[name], key) for name in sorted(raw)}
+    # Values that may be secret are left out, and so are the paths of files.
     if (
         not isinstance(kind, ValueKind)
         or not kind.is_public
@@ -111,7 +137,8 @@ def _essence(kind: Any, stated: Any, key: str, many: str = "") -> Any:
         or kind is FILE_PATH
     ):
         return LEFT_OUT
-    if kind.between is not None:  # "60s" is "1m".
+    # Durations, sizes and numbers have a range. They are parsed, so that "60s" equals "1m".
+    if kind.between is not None:
         with suppress(ValueError):
-            return kind.read(stated, Path())
-    return redact(stated) if isinstance(stated, str) else stated
+            return kind.read(raw, Path())
+    return redact(raw) if isinstance(raw, str) else raw

@@ -1,1 +1,1 @@
-"""The faults of a configuration as people read them: option path, line, wording and correction."""
+"""Turns configuration errors (faults) into messages: with file, line, and a correction."""

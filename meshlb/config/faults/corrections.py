@@ -51,14 +51,14 @@ UNITS: Final = {
     "gb": "GiB",
     "gib": "GiB",
 }
-"""Units as other programs write them."""
+"""Maps units as other programs write them to meshlb's units."""
 
 _NUMBER_AND_UNIT: Final = re.compile(r"([0-9.]+)\s*([A-Za-z]*)", re.ASCII)
 
 _POSITION: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
 
 _WORDS: Final = re.compile(r"\s*([\w.-]+)\s*=\s*([^\s\"'\[{#][^\"'#]*?)\s*(#.*)?", re.ASCII)
-"""A key and a value that lacks its quotes."""
+"""Matches a line whose value lacks its quotes; the groups are key, value and comment."""
 
 _OTHER_FORMATS: Final = {
     "JSON": r'\{\s*(?:"|$)|\[\s*\{',
@@ -82,7 +82,10 @@ def corrected(kind: ValueKind, raw: Any, *, is_list: bool) -> Any:
 
 
 def with_wildcard(kind: ValueKind, raw: Any) -> str:
-    """Return `0.0.0.0:80` for `:80` or `*:80`, as other proxies write it; else an empty string."""
+    """Return `0.0.0.0:80` for `:80` or `*:80`, which is how other proxies write it.
+
+    Return an empty string for any other value.
+    """
     host, _, port = str(raw).partition(":")
     if host not in ("", "*"):
         return ""
@@ -94,27 +97,29 @@ def as_table(table: type[Table], raw: Any, *, name: str) -> str:
 
     For a backend, "10.0.0.7:80" becomes `{ name = NAME, address = "10.0.0.7:80" }`.
     """
-    written: dict[str, str] = {}
-    rest = raw if isinstance(raw, str) else None
+    options: dict[str, str] = {}
+    # `raw` can fill only one required option; `unused_text` becomes None once it has done so.
+    unused_text = raw if isinstance(raw, str) else None
     for key, field in table.model_fields.items():
         if not field.is_required():
             continue
         kind = paths.option(field)
         if key == "name" and isinstance(kind, ValueKind):
-            written["name"] = f'"{name}"'
-        elif rest is not None and isinstance(kind, ValueKind) and paths.is_many(field) == "":
-            if kind is SECRET or corrected(kind, rest, is_list=False) is None:
+            options["name"] = f'"{name}"'
+        elif unused_text is not None and isinstance(kind, ValueKind) and paths.is_many(field) == "":
+            if kind is SECRET or corrected(kind, unused_text, is_list=False) is None:
                 return ""
-            written[paths.toml_key(key, field)] = f'"{corrected(kind, rest, is_list=False)}"'
-            rest = None
+            options[paths.toml_key(key, field)] = f'"{corrected(kind, unused_text, is_list=False)}"'
+            unused_text = None
         else:
             return ""
-    if rest is not None or not written:
+    if unused_text is not None or not options:
         return ""
-    return f"{{ {', '.join(f'{key} = {value}' for key, value in written.items())} }}"
+    return f"{{ {', '.join(f'{key} = {value}' for key, value in options.items())} }}"
 
 
 def _candidates(raw: Any, *, is_list: bool) -> Iterator[Any]:
+    """Yield values that `raw` may stand for; `is_list` says whether the option takes a list."""
     if is_list:
         if not isinstance(raw, (list, dict)):
             yield [raw]
@@ -144,7 +149,7 @@ def _spellings(raw: Any) -> Iterator[Any]:
         unit = match[2].lower()
         if unit:
             yield number + UNITS.get(unit, unit)
-            if unit == "m":  # It may also mean a minute.
+            if unit == "m":  # Tried as minutes above; it may also mean megabytes.
                 yield number + "MiB"
         else:
             yield number + "s"
@@ -169,20 +174,22 @@ def explain_syntax(error: tomllib.TOMLDecodeError, text: str) -> str:
 
     Values are not repeated, as one may be a secret.
     """
-    if other := _other_format(text):
+    if other_format := _other_format(text):
         return (
-            f"this looks like {other}, but meshlb reads TOML; `meshlb import FILE` converts "
+            f"this looks like {other_format}, but meshlb reads TOML; `meshlb import FILE` converts "
             "configurations of HAProxy, nginx and Kubernetes Ingress"
         )
     reason = str(error)
     match = _POSITION.search(reason)
     if match is None:
         return f"not valid TOML: {reason}"
-    number = int(match[1])
+    line_number = int(match[1])
     column = int(match[2])
     # `tomllib` counts lines in the same way.
-    line = text.replace("\r\n", "\n").split("\n")[number - 1]
-    fault = f"line {number}: not valid TOML: {reason.removesuffix(match[0])} at column {column}"
+    line = text.replace("\r\n", "\n").split("\n")[line_number - 1]
+    fault = (
+        f"line {line_number}: not valid TOML: {reason.removesuffix(match[0])} at column {column}"
+    )
     hint = _hint(line, line[column - 1 : column], reason)
     return f"{fault}; {hint}" if hint else fault
 
@@ -192,21 +199,33 @@ def _other_format(text: str) -> str:
     if re.search(r"^\[+[\w.-]+\]", text, re.MULTILINE):
         return ""  # With a table header, it is TOML with a mistake in one line.
     statements = (line.partition("#")[0].strip() for line in text.splitlines())
-    first = next(filter(None, statements), "")
-    return next((name for name, begins in _OTHER_FORMATS.items() if re.match(begins, first)), "")
+    first_statement = next(filter(None, statements), "")
+    return next(
+        (
+            name
+            for name, start_pattern in _OTHER_FORMATS.items()
+            if re.match(start_pattern, first_statement)
+        ),
+        "",
+    )
 
 
-def _hint(line: str, found: str, reason: str) -> str:
-    if found and not found.isascii():
-        name = unicodedata.name(found, "unknown").lower()
+def _hint(line: str, character: str, reason: str) -> str:
+    """Return advice for a syntax error in `line`; empty if there is none.
+
+    `character` is the one at the error, or empty at the end of the line. `reason` is the message of
+    `tomllib`.
+    """
+    if character and not character.isascii():
+        name = unicodedata.name(character, "unknown").lower()
         return f"found a non-ASCII character ({name}); retype it in ASCII"
     if "overwrite" in reason:
         return f"`{line.partition('=')[0].strip()}` is already set"
-    if not found and line.count('"') % 2:
+    if not character and line.count('"') % 2:
         return "the closing quote is missing"
-    bare = _WORDS.fullmatch(line)
-    if bare is None:
+    unquoted = _WORDS.fullmatch(line)
+    if unquoted is None:
         return ""
-    if bare[2].lower() in ("true", "false"):
-        return f"write {bare[1]} = {bare[2].lower()}, in lower case"
-    return f'strings need quotes: {bare[1]} = "…"'
+    if unquoted[2].lower() in ("true", "false"):
+        return f"write {unquoted[1]} = {unquoted[2].lower()}, in lower case"
+    return f'strings need quotes: {unquoted[1]} = "…"'

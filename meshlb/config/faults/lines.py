@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Final
 from meshlb.config import paths
 from meshlb.config.own_file import LAST_PART, OwnFile
 
-if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
+# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
+# `paths` that it has already loaded lacks `OptionPath`.
+if TYPE_CHECKING:
     from meshlb.config.paths import OptionPath
 
 _TOKEN: Final = re.compile(
@@ -31,29 +33,36 @@ _SHOWN_OPTION_PATH: Final = re.compile(r'(?:\.?[\w-]+|\.?"[^"]*"|\[\d+\])+')
 
 
 def with_lines(faults: list[str], text: str, own: OwnFile | None = None) -> list[str]:
-    """Prefix each fault with the line of its option in `text`, and sort by line.
+    """Prefix each fault (error message) with the line of its option in `text`, and sort by line.
 
-    A missing option gets the line of its table. Faults in `own` get its file name, and come last.
+    A missing option gets the line of its table. Faults about options that are set in `own`, the
+    node's `own_file`, also get that file's name, and come last.
     """
     if own is not None:
-        in_own = [fault for fault in faults if own.place_of(option_path_of(fault)) is not None]
-        return [
-            *with_lines([fault for fault in faults if fault not in in_own], text),
-            *_in_own_file(in_own, own),
+        # `place_of` returns None for an option that the own file does not set.
+        own_file_faults = [
+            fault for fault in faults if own.place_of(option_path_of(fault)) is not None
         ]
-    known = {paths.show(option_path): line for option_path, line in _Walk(text).option_paths()}
-    found = [(_line_of(fault, known), fault) for fault in faults]
-    found.sort(key=itemgetter(0))
-    return [f"line {line}: {fault}" if line else fault for line, fault in found]
+        return [
+            *with_lines([fault for fault in faults if fault not in own_file_faults], text),
+            *_in_own_file(own_file_faults, own),
+        ]
+    line_by_path = {
+        paths.show(option_path): line for option_path, line in _Walk(text).option_paths()
+    }
+    numbered = [(_line_of(fault, line_by_path), fault) for fault in faults]
+    numbered.sort(key=itemgetter(0))
+    return [f"line {line}: {fault}" if line else fault for line, fault in numbered]
 
 
 def _in_own_file(faults: list[str], own: OwnFile) -> list[str]:
     """Prefix faults with the name of the node's own file, and their line in it."""
-    stated = []
+    # Rewrite each fault's option path from the merged document to the own file.
+    translated = []
     for fault in faults:
-        shown = option_path_of(fault)
-        stated.append(f"{own.place_of(shown)}{fault[len(shown) :]}")
-    return [f"{own.path}, {fault}" for fault in with_lines(stated, own.text)]
+        merged_path = option_path_of(fault)
+        translated.append(f"{own.place_of(merged_path)}{fault[len(merged_path) :]}")
+    return [f"{own.path}, {fault}" for fault in with_lines(translated, own.text)]
 
 
 def option_path_of(fault: str) -> str:
@@ -62,22 +71,25 @@ def option_path_of(fault: str) -> str:
     return "" if found is None else found[0]
 
 
-def _line_of(fault: str, known: dict[str, int]) -> int:
+def _line_of(fault: str, line_by_path: dict[str, int]) -> int:
     """Return the line of the option that the fault begins with; 0 if the text does not have it."""
-    shown = option_path_of(fault)
-    while shown and shown not in known:
-        shown = LAST_PART.sub("", shown)
-    return known.get(shown, 0)
+    path_text = option_path_of(fault)
+    # An option that is not in the text gets the line of the nearest table around it.
+    while path_text and path_text not in line_by_path:
+        path_text = LAST_PART.sub("", path_text)
+    return line_by_path.get(path_text, 0)
 
 
 class _Walk:
-    """A scan of the tokens of a valid document."""
+    """Scans the tokens of a valid TOML text, to find the line of each option path."""
 
     def __init__(self, text: str) -> None:
         self._tokens = self._read(text)
         self._token = "\n"
+        """The current token; empty at the end of the text."""
         self._line = 1
         self._lists: dict[OptionPath, int] = {}
+        """For each list of tables, the index of the latest `[[…]]` header so far."""
 
     def _read(self, text: str) -> Iterator[tuple[str, int]]:
         line = 1
@@ -105,7 +117,7 @@ class _Walk:
             self._next()
 
     def _header(self) -> OptionPath:
-        """Return the path of the table that begins here; `[[x]]` begins the next one of a list."""
+        """Return the path of the table whose header begins here; `[[x]]` adds one to a list."""
         self._next()
         is_list = self._token == "["
         if is_list:
@@ -121,6 +133,7 @@ class _Walk:
         return self._latest(option_path)
 
     def _latest(self, option_path: OptionPath) -> OptionPath:
+        """Append the index of the latest table if `option_path` is a list of tables."""
         return (
             (*option_path, self._lists[option_path]) if option_path in self._lists else option_path
         )
@@ -130,6 +143,7 @@ class _Walk:
         parts: list[str] = []
         while self._token not in ("=", "]", ""):
             if self._token[0] in "\"'":
+                # Let `tomllib` resolve the quotes and escapes of a quoted key.
                 parts.append(tomllib.loads(f"key = {self._token}")["key"])
             else:
                 parts += filter(None, self._token.split("."))
@@ -155,10 +169,10 @@ class _Walk:
             while self._step_into("}"):
                 yield from self._pair(option_path)
 
-    def _step_into(self, end: str) -> bool:
+    def _step_into(self, closing_bracket: str) -> bool:
         """Go to the next item of a list or an inline table; return whether there is one."""
         self._next()
-        while self._token not in (end, ""):
+        while self._token not in (closing_bracket, ""):
             if self._token not in ("\n", ","):
                 return True
             self._next()

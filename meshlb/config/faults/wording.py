@@ -18,11 +18,13 @@ from meshlb.config.redaction import redact
 from meshlb.config.schema import LABEL, Settings, Table
 from meshlb.config.values.kinds import FAULTY_ENTRY, FAULTY_PART, SECRET, ValueKind
 
-if TYPE_CHECKING:  # Nodes up to 0.3.1 import this module late, and their `paths` lacks the name.
+# A running node of a release up to 0.3.1 may import this module from a newer installation, and the
+# `paths` that it has already loaded lacks `OptionPath`.
+if TYPE_CHECKING:
     from meshlb.config.paths import OptionPath
 
 SHOWN_CHARACTERS_MAX = 80
-"""How much of a wrong value a fault shows."""
+"""The most characters of a wrong value that an error message shows."""
 
 
 def nearest(word: str, known: list[str]) -> str:
@@ -30,34 +32,38 @@ def nearest(word: str, known: list[str]) -> str:
     return next(iter(difflib.get_close_matches(word, known, n=1, cutoff=0.6)), "")
 
 
-def in_order(lines: list[str]) -> list[str]:
-    """Sort faults into the order of the schema's tables, with the faults of one option together."""
+def in_order(messages: list[str]) -> list[str]:
+    """Sort error messages into the order of the schema's tables, and then by their option."""
     tables = paths.known_keys(Settings)
 
-    def rank(line: str) -> tuple[int, str]:
-        table = re.match(r"[a-z]*", line)
+    def rank(message: str) -> tuple[int, str]:
+        table = re.match(r"[a-z]*", message)
         assert table is not None
-        known = table[0] in tables
-        return (tables.index(table[0]) if known else len(tables), line.partition(":")[0])
+        is_known = table[0] in tables
+        return (tables.index(table[0]) if is_known else len(tables), message.partition(":")[0])
 
-    return sorted(lines, key=rank)
+    return sorted(messages, key=rank)
 
 
 def _legible(text: str) -> str:
-    """Escape what cannot be seen, and letters of other alphabets that may pass for ASCII."""
+    """Escape invisible characters, and letters of other alphabets that may pass for ASCII."""
 
     def escaped(match: re.Match[str]) -> str:
-        character, around = match[0], text[max(0, match.start() - 1) : match.end() + 1]
+        character = match[0]
+        around = text[max(0, match.start() - 1) : match.end() + 1]
         is_latin = unicodedata.name(character, "").startswith("LATIN")
+        # A letter of another alphabet is suspicious only next to an ASCII letter.
         if character.isalpha() and (is_latin or not re.search("[A-Za-z]", around)):
             return character
-        return character.encode("unicode_escape").decode().replace("\\x", "\\u00")  # As in TOML.
+        # TOML has no `\x` escapes.
+        return character.encode("unicode_escape").decode().replace("\\x", "\\u00")
 
+    # The pattern matches a backslash, and everything that is not printable ASCII.
     return re.sub(r"[^ -\[\]-~]", escaped, text)
 
 
 def show_value(value: object) -> str:
-    """Format a value as in TOML; tables and lists are only named as such."""
+    """Format a value as in TOML; a table or a list only becomes "a table" or "a list"."""
     match value:
         case bool():
             return str(value).lower()
@@ -74,50 +80,56 @@ def show_value(value: object) -> str:
 
 
 def from_error(details: ErrorDetails) -> str:
-    """Return the line for one error of pydantic."""
+    """Return the message for one validation error of pydantic."""
     option_path: OptionPath = details["loc"]
     if details["type"] == "extra_forbidden":
         return _unknown(option_path)
+    # With "[key]", pydantic marks an error in the name of a table, such as that of a pool.
     if option_path[-1] == "[key]":
         return f"{paths.show(option_path[:-1])}: expected a name of {LABEL.allowed}"
-    shown = paths.show(option_path)
+    where = paths.show(option_path)
     if details["type"] == "missing":
-        return f"{shown}: required: {_allowed(option_path)}"
+        return f"{where}: required: {_allowed(option_path)}"
+    # With these two types, the `ValueKind` has worded the error itself.
     if details["type"] == FAULTY_PART:
-        return f"{shown}: {details['msg']}"
+        return f"{where}: {details['msg']}"
     if details["type"] == FAULTY_ENTRY:
-        return f"{shown}{details['msg']}"
-    given = details["input"]
+        return f"{where}{details['msg']}"
+
+    # The wrong value is quoted only if it cannot be a secret.
+    raw = details["input"]
     kind = paths.at(Settings, option_path)
     if (
         isinstance(kind, ValueKind)
         and not kind.is_public
-        and (kind is SECRET or isinstance(given, (str, list)))
+        and (kind is SECRET or isinstance(raw, (str, list)))
     ):
-        return f"{shown}: expected {_allowed(option_path)}"
-    if option_path[0] == "webhook" and "://" in str(given):  # Even the path of its URLs is secret.
-        return f"{shown}: expected {_allowed(option_path)}"
-    correction = _correction(option_path, given)
-    if isinstance(given, str) and _is_table(option_path) and not correction:
-        return f"{shown}: expected {_allowed(option_path)}"  # It may be meant for a private option.
-    return f"{shown} = {show_value(given)}: expected {_allowed(option_path)}{correction}"
+        return f"{where}: expected {_allowed(option_path)}"
+    if option_path[0] == "webhook" and "://" in str(raw):  # Even the path of its URLs is secret.
+        return f"{where}: expected {_allowed(option_path)}"
+    correction = _correction(option_path, raw)
+    if isinstance(raw, str) and _is_table(option_path) and not correction:
+        # A string in place of a table may have been meant for a secret option in that table.
+        return f"{where}: expected {_allowed(option_path)}"
+    return f"{where} = {show_value(raw)}: expected {_allowed(option_path)}{correction}"
 
 
 def combined(found: list[str], errors: Iterable[ErrorDetails]) -> list[str]:
-    """Return `found` and the lines for `errors`, without those that only follow from another fault.
+    """Return the messages in `found` and those for pydantic's `errors`, without follow-up errors.
 
-    If there is a text in place of a table, the options that the table lacks are not separate
-    faults.
+    For example, if there is a string in place of a table, the options that the table lacks are not
+    reported separately.
     """
     details = list(errors)
-    misshapen = tuple(
-        paths.show(each["loc"]) + separator
-        for each in details
-        if each["type"] != "missing" and _is_table(each["loc"])
+    # The beginnings of the option paths below each table that has a wrong type.
+    invalid_table_prefixes = tuple(
+        paths.show(error["loc"]) + separator
+        for error in details
+        if error["type"] != "missing" and _is_table(error["loc"])
         for separator in ".["
     )
     return [
-        *(line for line in found if not line.startswith(misshapen)),
+        *(message for message in found if not message.startswith(invalid_table_prefixes)),
         *map(from_error, details),
     ]
 
@@ -127,7 +139,8 @@ def _is_table(option_path: OptionPath) -> bool:
     return isinstance(option, type) and issubclass(option, Table)
 
 
-def _correction(option_path: OptionPath, given: Any) -> str:
+def _correction(option_path: OptionPath, raw: Any) -> str:
+    """Return a hint to append to an error, such as `; write ttl = "30s"`, or else ""."""
     # Imported here, as it is needed only for a fault.
     from meshlb.config.faults.corrections import as_table, corrected, with_wildcard
 
@@ -135,55 +148,69 @@ def _correction(option_path: OptionPath, given: Any) -> str:
     if _is_table(option_path):
         *_, key = [part for part in option_path if isinstance(part, str)]
         is_list = paths.many_at(Settings, option_path) == "list"
+        # The number is for an invented name, such as "backend-2".
         number = option_path[-1] + 1 if isinstance(option_path[-1], int) else 1
-        table = as_table(kind, given, name=f"{key}-{number}")
+        table = as_table(kind, raw, name=f"{key}-{number}")
         if not table or len(option_path) < len(("pool", "app", "backend")):
             return ""  # Top-level tables need more than one value.
         return f"; write {key} = [{table}]" if is_list else f"; write {table}"
+
     if not isinstance(kind, ValueKind):
         return ""
-    if option_path[-1] == "bind" and (wildcard := with_wildcard(kind, given)):
+    if option_path[-1] == "bind" and (wildcard := with_wildcard(kind, raw)):
         return f'; for all IPv4 addresses write bind = "{wildcard}"'
-    right = corrected(kind, given, is_list=paths.many_at(Settings, option_path) == "list")
-    needs_quotes = kind.is_text and not isinstance(given, (str, list, Mapping))
-    if right is None:
+    corrected_value = corrected(kind, raw, is_list=paths.many_at(Settings, option_path) == "list")
+    needs_quotes = kind.is_text and not isinstance(raw, (str, list, Mapping))
+    if corrected_value is None:
         return "; put it in quotes" if needs_quotes else ""
-    *_, last = option_path
-    written = f"[{show_value(right[0])}]" if isinstance(right, list) else show_value(right)
-    how = ", in quotes" if needs_quotes else ""
-    return f"; write {written if isinstance(last, int) else f'{last} = {written}'}{how}"
+    *_, last_part = option_path
+    value_text = (
+        f"[{show_value(corrected_value[0])}]"
+        if isinstance(corrected_value, list)
+        else show_value(corrected_value)
+    )
+    quotes_hint = ", in quotes" if needs_quotes else ""
+    # An item of a list has no key to show.
+    suggestion = value_text if isinstance(last_part, int) else f"{last_part} = {value_text}"
+    return f"; write {suggestion}{quotes_hint}"
 
 
 def _unknown(option_path: OptionPath) -> str:
-    """Return the line for an unknown key, without its value: that might be a misspelt secret."""
+    """Return the message for an unknown key, without its value, which might be a secret."""
     if option_path[-1] == "include":
         return (
             f"{paths.show(option_path)}: move `include` to the top of the main file, "
             "above all tables"
         )
     table = paths.at(Settings, option_path[:-1]) if len(option_path) > 1 else Settings
-    known = paths.known_keys(table)
-    near = nearest(str(option_path[-1]), known)
-    hint = f'did you mean "{near}"?' if near else "expected one of: " + ", ".join(known)
+    known_keys = paths.known_keys(table)
+    similar_key = nearest(str(option_path[-1]), known_keys)
+    hint = (
+        f'did you mean "{similar_key}"?'
+        if similar_key
+        else "expected one of: " + ", ".join(known_keys)
+    )
     return f"{paths.show(option_path)}: unknown key; {hint}"
 
 
 def _allowed(option_path: OptionPath) -> str:
-    many = paths.many_at(Settings, option_path)
+    """Describe what the schema allows at `option_path`, to follow the word "expected"."""
+    collection = paths.many_at(Settings, option_path)
     option: Any = paths.at(Settings, option_path)
-    if many == "list":
+    if collection == "list":
         if isinstance(option, ValueKind):
             return f"a list, each {option.allowed}"
         return f"a list of tables, [[{_header(option_path)}]]"
-    if many == "map":
+    if collection == "map":
         return f"tables with a name, [{_header(option_path)}.NAME]"
     if isinstance(option, ValueKind):
         return option.allowed
-    *above, key = option_path
+    *parent_path, key = option_path
     if isinstance(key, int):
         return f"a table, [[{_header(option_path)}]]"
-    if paths.many_at(Settings, tuple(above)) == "map" and key in paths.known_keys(option):
-        return f"a table with a name, [{_header(tuple(above))}.NAME], with `{key}` inside it"
+    # The name was probably forgotten, as in `[pool]` with `sticky` directly inside it.
+    if paths.many_at(Settings, tuple(parent_path)) == "map" and key in paths.known_keys(option):
+        return f"a table with a name, [{_header(tuple(parent_path))}.NAME], with `{key}` inside it"
     return f"a table, [{_header(option_path)}]"
 
 

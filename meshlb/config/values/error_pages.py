@@ -1,7 +1,8 @@
 """The option `error_pages`: the files that it names, read together with the configuration.
 
-The pages are part of the settings. So a reload changes all or none, and workers get the content
-that the main process read. `core.protocols.http.error_pages` chooses a client's page.
+The content of the pages is part of the settings. So a reload changes all pages or none, and worker
+processes get the content that the main process has read. `core.protocols.http.error_pages` chooses
+the page for a client.
 """
 
 import html
@@ -21,10 +22,10 @@ from meshlb.core.protocols.http.error_pages import (
 )
 
 RESPONSE: Final = ".http"
-"""The suffix of a whole HTTP response, as for HAProxy's `errorfile`; its body is the page."""
+"""The suffix of a file with a whole HTTP response, as for HAProxy's `errorfile`."""
 
 PAGE_BYTES_MAX: Final = 256 << 10
-"""The largest file that is accepted.
+"""The size of the largest file that is accepted.
 
 Pages are kept in memory, and clients that cause errors get them at once; pictures belong elsewhere.
 """
@@ -42,13 +43,13 @@ _is_key = re.compile(rf"[45](?:[0-9][0-9]|xx)|{MAINTENANCE}").fullmatch
 def _read(raw: Any, directory: Path) -> ErrorPages:
     if not isinstance(raw, Mapping):
         raise ValueError("not a table")
-    return ErrorPages((key, _pages(key, named, directory)) for key, named in raw.items())
+    return ErrorPages((key, _pages(key, raw_files, directory)) for key, raw_files in raw.items())
 
 
-def _pages(key: str, named: Any, directory: Path) -> tuple[ErrorPage, ...]:
+def _pages(key: str, raw_files: Any, directory: Path) -> tuple[ErrorPage, ...]:
     if _is_key(key) is None:
         raise entry_fault(key, 'expected an error status, such as "404" or "5xx", or "maintenance"')
-    names = named if isinstance(named, list) else [named]
+    names = raw_files if isinstance(raw_files, list) else [raw_files]
     if not names or not all(isinstance(name, str) and name for name in names):
         raise entry_fault(key, "expected a file, or a list of files")
     try:
@@ -63,35 +64,39 @@ def read_page(path: Path) -> ErrorPage:
     Raises:
         ValueError: the file cannot be read, or is not a page; the message names the path.
     """
-    ending = path.suffix.lower()
-    if ending not in (*KINDS, RESPONSE):
+    suffix = path.suffix.lower()
+    if suffix not in (*KINDS, RESPONSE):
         raise ValueError(f"{path}: expected a name that ends in {', '.join(KINDS)}")
     try:
         with path.open("rb") as file:
-            text = file.read(PAGE_BYTES_MAX + 1)
+            content = file.read(PAGE_BYTES_MAX + 1)
     except (OSError, ValueError) as error:
         raise ValueError(f"{path}: {getattr(error, 'strerror', None) or error}") from None
-    if len(text) > PAGE_BYTES_MAX:
+    if len(content) > PAGE_BYTES_MAX:
         raise ValueError(f"{path}: larger than {show_size(PAGE_BYTES_MAX)}")
     try:
-        text.decode()
+        content.decode()
     except UnicodeDecodeError:
         raise ValueError(f"{path}: not valid UTF-8; save the file in that encoding") from None
-    if ending != RESPONSE:
-        return ErrorPage(str(path), KINDS[ending], text)
-    head = _head_of(text)
+    if suffix != RESPONSE:
+        return ErrorPage(str(path), KINDS[suffix], content)
+
+    # Of a whole response, only the body and its media type are used, or the target of a redirect.
+    head = _head_of(content)
     if head is None:
         raise ValueError(f"{path}: expected a whole HTTP response, with a status line and headers")
-    if (place := _redirection_to(head[0])) is not None:
-        return ErrorPage(str(path), HTML, _leading_to(place[1]), leads_to=place[1].decode())
-    stated = _stated_kind(head[0])
-    kind = stated[1].lower() if stated is not None else TEXT
-    return ErrorPage(str(path), kind if kind in KINDS.values() else TEXT, text[head.end() :])
+    if (location := _redirection_to(head[0])) is not None:
+        return ErrorPage(str(path), HTML, _leading_to(location[1]), leads_to=location[1].decode())
+    content_type = _stated_kind(head[0])
+    media_type = content_type[1].lower() if content_type is not None else TEXT
+    return ErrorPage(
+        str(path), media_type if media_type in KINDS.values() else TEXT, content[head.end() :]
+    )
 
 
-def _leading_to(place: bytes) -> bytes:
+def _leading_to(location: bytes) -> bytes:
     """Return a page that redirects browsers; for other clients the response remains an error."""
-    url = html.escape(place.decode())
+    url = html.escape(location.decode())
     return (
         f'<!doctype html><meta http-equiv="refresh" content="0; url={url}">'
         f'<p><a href="{url}">{url}</a>\n'

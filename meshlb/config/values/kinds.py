@@ -1,7 +1,12 @@
-"""The kinds of value that an option can have: how each is read, written, and described.
+"""The kinds of value that an option can have: how each is parsed, formatted and described.
 
-A kind is part of an annotation, for instance `Annotated[float, duration("1s", "7d")]`. It describes
-its allowed values once, so that error messages and the reference use the same words.
+A kind (`ValueKind`) is part of an option's annotation in the schema, for instance
+`Annotated[float, duration("1s", "7d")]`. It describes its allowed values once, so that error
+messages and the reference use the same words.
+
+Each `read` or `_read_…` function gets the raw TOML value, and most also get the directory at which
+relative paths start. The text of a plain `ValueError` from them is not what users see: they get
+"expected" and the kind's description.
 """
 
 import base64
@@ -104,15 +109,15 @@ HOST_HEADERS: Final = frozenset(
 """Header fields whose value begins with a host name, with or without a scheme."""
 
 FAULTY_PART: Final = "faulty_part"
-"""The type of an error that names the faulty part of its value."""
+"""The pydantic error type of a message that replaces the usual "expected …"; see `_fault`."""
 
 FAULTY_ENTRY: Final = "faulty_entry"
-"""The type of an error that begins with the faulty place within its value."""
+"""The pydantic error type of a message that begins with a table's key; see `entry_fault`."""
 
 HEADER_VALUE_BYTES_MAX: Final = 16 << 10
 """The longest value of a header field that can be set.
 
-The longest in use are policies of some kilobytes; nginx takes 4 KiB.
+The longest values in use are policies of some kilobytes; nginx accepts 4 KiB.
 """
 
 HEADER_NAME: Final = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}"
@@ -141,14 +146,14 @@ class UnixPath:
 
 
 class HeaderFields(tuple[tuple[str, str], ...]):
-    """Names of header fields and their values."""
+    """Pairs of (name, value), for header fields and for other named parts of a request."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class DnsSeed:
-    """A DNS name whose addresses are all members, such as `dns:meshlb.internal:7946`."""
+    """A DNS name that resolves to members of the cluster, such as `dns:meshlb.internal:7946`."""
 
     name: str
     port: int
@@ -161,7 +166,8 @@ class DnsSeed:
 class BackendSource:
     """A DNS name that resolves to the backends of a pool.
 
-    `dns:app.internal:8080`: all its addresses; `srv:_http._tcp.app.internal`: its SRV records.
+    With `dns:app.internal:8080`, each address of the name is a backend. With
+    `srv:_http._tcp.app.internal`, its SRV records list the backends.
     """
 
     name: str
@@ -187,29 +193,34 @@ class ServicePort:
 
 @dataclass(frozen=True)
 class ValueKind:
-    """A kind of value. The functions and constants below create or are the available kinds."""
+    """The type of an option's value: how to parse it, how to format it, and what is allowed.
+
+    The functions below create kinds with parameters, and the constants are ready-made kinds.
+    """
 
     allowed: str
     """The text that follows "expected" in an error, such as `a duration from 1s to 7d`."""
     read: Callable[[Any, Path], Any]
-    """The function that converts a value from TOML; paths are relative to the directory.
+    """The function that converts a value from TOML, given the directory of relative paths.
 
     It raises `ValueError` for anything that is not allowed.
     """
     show: Callable[[Any], str] = '"{}"'.format
     """The function that formats a value as in the file, for the reference."""
     between: tuple[float, float] | None = None
-    """The range of a duration, a size or a whole number, which `meshlb import` respects."""
+    """The (minimum, maximum) of a duration, a size or a whole number, for `meshlb import`."""
     is_text: bool = True
     """Whether the value is in quotes in the file."""
     is_public: bool = False
-    """Whether logs and reports may show every allowed value, except for the parts that `redaction`
-    removes. A new kind is private until it is certain that it holds no secrets: then use
-    `public_kind`."""
+    """Whether logs and reports may show every allowed value.
+
+    `redaction` still removes parts of it, such as the password in a URL. A new kind is private
+    until it is certain that it holds no secrets: then use `public_kind`.
+    """
     is_attached: bool = False
-    """Whether it names files that are distributed with the configuration, see `attached_files`."""
+    """Whether the value names files that a push sends to all nodes; see `attached_files`."""
     json: Mapping[str, Any] | None = field(default=None, compare=False)
-    """The JSON Schema of the values, if it says more than `is_text`; see `shape`."""
+    """The JSON Schema of the values; None if `is_text` says all there is to say."""
 
     @property
     def shape(self) -> Mapping[str, Any]:
@@ -238,56 +249,61 @@ def _text(raw: Any) -> str:
 
 
 def _with_host(raw: Any) -> str:
-    """Return a string that contains a host name, with that name in ASCII."""
-    written = _text(raw)
+    """Return a string that contains a host name, with that name in ASCII (Punycode).
+
+    For example, `bücher.example:80` becomes `xn--bcher-kva.example:80`.
+    """
+    value = _text(raw)
     try:
-        return in_ascii(written)
+        return in_ascii(value)
     except ValueError as error:
         raise _fault(str(error)) from None
 
 
 def _matching(pattern: re.Pattern[str]) -> dict[str, Any]:
+    """Return the JSON Schema of strings that match `pattern`, with optional space around them."""
     return {"type": "string", "pattern": rf"^\s*{pattern.pattern}\s*$"}
 
 
-def duration(least: str, most: str) -> ValueKind:
+def duration(minimum: str, maximum: str) -> ValueKind:
     """Return a kind for durations, with a unit in the file and seconds as a float in Python."""
 
     def read(raw: Any, directory: Path) -> float:
         seconds = parse_duration(_text(raw))
-        if not parse_duration(least) <= seconds <= parse_duration(most):
+        if not parse_duration(minimum) <= seconds <= parse_duration(maximum):
             raise ValueError("out of range")
         return seconds
 
-    allowed = f"a duration from {least} to {most} (units: ms, s, m, h, d)"
-    between = (parse_duration(least), parse_duration(most))
-    shape = _matching(_DURATION)
+    allowed = f"a duration from {minimum} to {maximum} (units: ms, s, m, h, d)"
+    value_range = (parse_duration(minimum), parse_duration(maximum))
+    schema = _matching(_DURATION)
     return public_kind(
-        allowed, read, lambda seconds: f'"{show_duration(seconds)}"', between, json=shape
+        allowed, read, lambda seconds: f'"{show_duration(seconds)}"', value_range, json=schema
     )
 
 
-def size(least: str, most: str) -> ValueKind:
+def size(minimum: str, maximum: str) -> ValueKind:
     """Return a kind for sizes, with a unit in the file and bytes as an int in Python."""
 
     def read(raw: Any, directory: Path) -> int:
         size_bytes = parse_size(_text(raw))
-        if not parse_size(least) <= size_bytes <= parse_size(most):
+        if not parse_size(minimum) <= size_bytes <= parse_size(maximum):
             raise ValueError("out of range")
         return size_bytes
 
-    allowed = f"a size from {least} to {most} (units: B, KiB, MiB, GiB)"
-    between = (parse_size(least), parse_size(most))
-    shape = _matching(_SIZE)
+    allowed = f"a size from {minimum} to {maximum} (units: B, KiB, MiB, GiB)"
+    value_range = (parse_size(minimum), parse_size(maximum))
+    schema = _matching(_SIZE)
     return public_kind(
-        allowed, read, lambda size_bytes: f'"{show_size(size_bytes)}"', between, json=shape
+        allowed, read, lambda size_bytes: f'"{show_size(size_bytes)}"', value_range, json=schema
     )
 
 
-def whole(least: int, most: int, *, or_word: str = "", or_flag: bool = False) -> ValueKind:
-    """Return a kind for whole numbers, or the one word that lets the node choose the number.
+def whole(minimum: int, maximum: int, *, or_word: str = "", or_flag: bool = False) -> ValueKind:
+    """Return a kind for whole numbers in a range.
 
-    With `or_flag`, true and false stand for 1 and 0.
+    `or_word`, if given, is a word that is accepted too, and lets the node choose the number. With
+    `or_flag`, true and false stand for 1 and 0.
     """
 
     def read(raw: Any, directory: Path) -> Any:
@@ -297,17 +313,26 @@ def whole(least: int, most: int, *, or_word: str = "", or_flag: bool = False) ->
             return int(raw)
         if not isinstance(raw, int) or isinstance(raw, bool):  # Python's bool is an int.
             raise ValueError("not a whole number")
-        if not least <= raw <= most:
+        if not minimum <= raw <= maximum:
             raise ValueError("out of range")
         return raw
 
-    allowed = f"a whole number from {least} to {most}"
-    allowed += f', or "{or_word}"' if or_word else ""
-    allowed = f"true, false, or {allowed}" if or_flag else allowed
-    shape: dict[str, Any] = {"type": "integer", "minimum": least, "maximum": most}
-    if others := [or_word] * bool(or_word) + [True, False] * or_flag:
-        shape = {"anyOf": [shape, {"enum": others}]}
-    return public_kind(allowed, read, str, (least, most), is_text=False, json=shape)
+    allowed = f"a whole number from {minimum} to {maximum}"
+    if or_word:
+        allowed += f', or "{or_word}"'
+    if or_flag:
+        allowed = f"true, false, or {allowed}"
+
+    schema: dict[str, Any] = {"type": "integer", "minimum": minimum, "maximum": maximum}
+    others: list[str | bool] = []
+    if or_word:
+        others += [or_word]
+    if or_flag:
+        others += [True, False]
+    if others:
+        schema = {"anyOf": [schema, {"enum": others}]}
+    value_range = (minimum, maximum)
+    return public_kind(allowed, read, str, value_range, is_text=False, json=schema)
 
 
 def one_of(*numbers: int) -> ValueKind:
@@ -331,8 +356,8 @@ def flag(*, or_word: str = "") -> ValueKind:
         return raw
 
     allowed = f'true, false or "{or_word}"' if or_word else "true or false"
-    shape = {"enum": [True, False, or_word]} if or_word else {"type": "boolean"}
-    return public_kind(allowed, read, lambda value: str(value).lower(), is_text=False, json=shape)
+    schema = {"enum": [True, False, or_word]} if or_word else {"type": "boolean"}
+    return public_kind(allowed, read, lambda value: str(value).lower(), is_text=False, json=schema)
 
 
 FLAG: Final = flag()
@@ -353,17 +378,19 @@ PERCENTAGE: Final = public_kind(
 """A percentage, read as a fraction: "50%" is 0.5."""
 
 
-def choice(words: Iterable[str], become: type[str] = str) -> ValueKind:
-    """Return a kind for one of a few words; `become` is the option's enumeration, if it has one."""
-    known = tuple(words)
+def choice(words: Iterable[str], result_type: type[str] = str) -> ValueKind:
+    """Return a kind for one of a few words; `result_type` is the enum to convert it to, if any."""
+    allowed_words = tuple(words)
 
     def read(raw: Any, directory: Path) -> str:
-        if _text(raw) not in known:
+        if _text(raw) not in allowed_words:
             raise ValueError("not one of the words")
-        return become(raw)
+        return result_type(raw)
 
     return public_kind(
-        "one of " + ", ".join(f'"{word}"' for word in known), read, json={"enum": known}
+        "one of " + ", ".join(f'"{word}"' for word in allowed_words),
+        read,
+        json={"enum": allowed_words},
     )
 
 
@@ -393,8 +420,8 @@ def host_text(pattern: str, allowed: str) -> ValueKind:
 
 def _read_name_or_ip(raw: Any, directory: Path) -> str:
     name = _with_host(raw)
-    is_number = name.rpartition(".")[2].isdecimal()  # No DNS name ends with a number.
-    if "%" in name or (as_ip(name) is None and (is_number or not is_dns_name(name))):
+    ends_in_number = name.rpartition(".")[2].isdecimal()  # No DNS name ends with a numeric label.
+    if "%" in name or (as_ip(name) is None and (ends_in_number or not is_dns_name(name))):
         raise ValueError("neither of them")
     return name
 
@@ -415,24 +442,24 @@ FILE_PATH: Final = public_kind("a path, absolute or relative to this file", _rea
 """The path of a file, which is not opened here."""
 
 ATTACHED_FILE: Final = public_kind(FILE_PATH.allowed, _read_path, is_attached=True)
-"""The path of a file whose content is the same on all nodes."""
+"""The path of a file whose content is the same on all nodes; a push can carry it."""
 
 
-def _read_address(raw: Any, port_least: int = 1) -> Address:
+def _read_address(raw: Any, port_min: int = 1) -> Address:
     """Return an IP address and a port, in the shortest notation."""
     address = Address.parse(_text(raw))
-    if address.port < port_least:
+    if address.port < port_min:
         raise ValueError("port out of range")
     return Address(str(ipaddress.ip_address(address.host)), address.port)
 
 
-def ip_port(port_least: int = 1) -> ValueKind:
-    """Return a kind for an IP address and a port; port 0 is for options that take any free port."""
+def ip_port(port_min: int = 1) -> ValueKind:
+    """Return a kind for an IP address and a port. Pass 0 to allow port 0, for any free port."""
     allowed = (
-        f"an IP address and a port from {port_least} to 65535, "
+        f"an IP address and a port from {port_min} to 65535, "
         'such as "127.0.0.1:8080" or "[::1]:8080"'
     )
-    return public_kind(allowed, lambda raw, directory: _read_address(raw, port_least))
+    return public_kind(allowed, lambda raw, directory: _read_address(raw, port_min))
 
 
 def _unix_path(raw: Any) -> str:
@@ -466,7 +493,7 @@ def _read_seed(raw: Any, directory: Path) -> Address | DnsSeed:
 
 
 SEED_ADDRESS: Final = public_kind(f'{ip_port().allowed}; or "dns:NAME:PORT"', _read_seed)
-"""The address of a member, or a DNS name that resolves to members."""
+"""The address of a member through which a node joins, or a DNS name of such members."""
 
 
 KUBERNETES_LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
@@ -476,10 +503,10 @@ KUBERNETES_LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 def _read_source(raw: Any, directory: Path) -> BackendSource | ServicePort:
     scheme, _, rest = _text(raw).partition(":")
     if scheme == "k8s":
-        named = re.fullmatch("(L)/(L):(L)".replace("L", KUBERNETES_LABEL), rest)
-        if named is None:
+        match = re.fullmatch("(L)/(L):(L)".replace("L", KUBERNETES_LABEL), rest)
+        if match is None:
             raise ValueError("not a port of a Service")
-        return ServicePort(*named.groups())
+        return ServicePort(*match.groups())
     if scheme == "dns":
         address = Address.parse(_with_host(rest))
         source = BackendSource(address.host, address.port)
@@ -487,8 +514,8 @@ def _read_source(raw: Any, directory: Path) -> BackendSource | ServicePort:
         source = BackendSource(_with_host(rest))
     else:
         raise ValueError("not dns:, srv: or k8s:")
-    is_address = source.name.replace(".", "").isdigit()
-    if source.port == 0 or is_address or DNS_NAME.fullmatch(source.name) is None:
+    is_ip_address = source.name.replace(".", "").isdigit()
+    if source.port == 0 or is_ip_address or DNS_NAME.fullmatch(source.name) is None:
         raise ValueError("not a DNS name")
     return source
 
@@ -504,6 +531,7 @@ BACKEND_SOURCE: Final = public_kind(
 
 def _read_host_and_port(raw: Any, directory: Path) -> Address:
     address = Address.parse(_with_host(raw))
+    # Anything that is not a host name has to be an IP address.
     if not HOST_NAME.fullmatch(address.host) or address.host.replace(".", "").isdigit():
         return _read_address(raw)
     if not address.port:
@@ -552,21 +580,29 @@ NETWORK: Final = public_kind(
     'a network or an address, such as "10.0.0.0/8" or "::1"',
     lambda raw, directory: network_text(_text(raw)),
 )
-"""An IP network. Host bits, as in `10.0.0.1/8`, are refused and not dropped."""
+"""An IP network. A value with host bits, such as `10.0.0.1/8`, is refused, not masked."""
 
 RECENT_NETWORK_LISTS_MAX: Final = 16
-"""The most lists of networks that are remembered, because the next routes often repeat them."""
+"""The most network lists that are cached after parsing.
+
+Consecutive routes often have the same list, and can then share one object.
+"""
 
 _recent_networks: Final[dict[tuple[str, ...], Networks]] = {}
 
 
-def _read_networks(raw: Any, read_each: Callable[[Any], tuple[str, ...]]) -> Networks:
+def _read_networks(raw: Any, validate_items: Callable[[Any], tuple[str, ...]]) -> Networks:
+    """Parse a list of networks, or return the cached result for an equal list.
+
+    `validate_items` is pydantic's own validator for the list.
+    """
     if isinstance(raw, Networks):
         return raw
+    # Only a non-empty list of strings is cached.
     if not isinstance(raw, list | tuple) or {*map(type, raw)} != {str}:
-        return Networks(read_each(raw))
+        return Networks(validate_items(raw))
     texts = tuple(raw)
-    networks = _recent_networks.get(texts) or Networks(read_each(raw))
+    networks = _recent_networks.get(texts) or Networks(validate_items(raw))
     keep_newest(_recent_networks, texts, networks, RECENT_NETWORK_LISTS_MAX)
     return networks
 
@@ -581,9 +617,9 @@ def _fault(reason: str) -> PydanticCustomError:
 
 
 def entry_fault(key: str, reason: str) -> PydanticCustomError:
-    """Return the fault of a table: it names the faulty entry."""
-    place = key if re.fullmatch(r"[\w-]+", key, re.ASCII) else f'"{key}"'
-    context = {"place": place, "reason": reason}
+    """Return the error for the entry `key` of a table; it is shown as `OPTION.key: reason`."""
+    toml_key = key if re.fullmatch(r"[\w-]+", key, re.ASCII) else f'"{key}"'
+    context = {"place": toml_key, "reason": reason}
     return PydanticCustomError(FAULTY_ENTRY, ".{place}: {reason}", context)
 
 
@@ -596,12 +632,14 @@ def _with_host_field(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def header_values(*, of_certificate: bool = False) -> ValueKind:
-    """Return a kind for header fields by name, in the order of the file.
+    """Return a kind for a table of header fields to set, which keeps the order of the file.
 
-    `of_certificate`: values may describe the client's certificate.
+    With `of_certificate`, values may have placeholders that describe the client's certificate.
     """
-    usable = (name for name in IN_FIELDS.values if of_certificate or name not in OF_CERTIFICATE)
-    known = ", ".join(f"`{placeholder}`" for placeholder in usable)
+    usable_placeholders = (
+        name for name in IN_FIELDS.values if of_certificate or name not in OF_CERTIFICATE
+    )
+    placeholder_list = ", ".join(f"`{placeholder}`" for placeholder in usable_placeholders)
 
     def read(raw: Any, directory: Path) -> HeaderFields:
         if not isinstance(raw, Mapping):
@@ -615,20 +653,23 @@ def header_values(*, of_certificate: bool = False) -> ValueKind:
             if not isinstance(value, str) or _is_header_value(value) is None:
                 raise _fault(f"`{name}`: expected a string of printable ASCII characters")
             if len(value) > HEADER_VALUE_BYTES_MAX:
-                most = show_size(HEADER_VALUE_BYTES_MAX)
-                raise _fault(f"`{name}` has {len(value)} bytes: expected at most {most}")
-            if not of_certificate and (found := names_certificate(value)):
+                size_limit = show_size(HEADER_VALUE_BYTES_MAX)
+                raise _fault(f"`{name}` has {len(value)} bytes: expected at most {size_limit}")
+            if not of_certificate and (certificate_placeholder := names_certificate(value)):
                 raise _fault(
-                    f"`{name}` has {found[0]}, which is only for `set_request`, where clients"
-                    " cannot send the header themselves; move it there"
+                    f"`{name}` has {certificate_placeholder[0]}, which is only for `set_request`,"
+                    " where clients cannot send the header themselves; move it there"
                 )
             if unknown := sorted(set(_placeholders(value)) - IN_FIELDS.values.keys()):
-                raise _fault(f"`{name}` has the unknown placeholder {unknown[0]}: expected {known}")
+                raise _fault(
+                    f"`{name}` has the unknown placeholder {unknown[0]}:"
+                    f" expected {placeholder_list}"
+                )
         return HeaderFields(raw.items())
 
     return ValueKind(
         'a table of header names and values, such as { "X-Real-IP" = "{client}" }; '
-        f"a value may contain {known}",
+        f"a value may contain {placeholder_list}",
         read,
         lambda fields: "{ " + ", ".join(f'"{name}" = "{value}"' for name, value in fields) + " }",
         is_text=False,
@@ -640,11 +681,19 @@ MATCH_BYTES_MAX: Final = 1_024
 
 
 def _named_values(
-    names: str,
+    keys_description: str,
     is_name: Callable[[str], object],
     as_sent: Callable[[Mapping[str, Any]], Mapping[str, Any]] = dict,
 ) -> ValueKind:
-    """Return a kind for values that requests must have, by name; `*` stands for any characters."""
+    """Return a kind for a route's condition on named values, such as headers or cookies.
+
+    In a value, `*` stands for any characters.
+
+    Args:
+        keys_description: what the keys of the table are, such as "header names".
+        is_name: returns whether a key is valid.
+        as_sent: converts the table to the form in which clients send the values.
+    """
 
     def read(raw: Any, directory: Path) -> HeaderFields:
         if not isinstance(raw, Mapping) or not raw:
@@ -658,7 +707,9 @@ def _named_values(
                 raise entry_fault(name, reason)
         return HeaderFields(as_sent(raw).items())
 
-    return ValueKind(f"a table of {names}, each with a value or a pattern", read, is_text=False)
+    return ValueKind(
+        f"a table of {keys_description}, each with a value or a pattern", read, is_text=False
+    )
 
 
 def _is_name(name: str) -> bool:
@@ -670,7 +721,7 @@ NAMED_VALUES: Final = _named_values("names", _is_name)
 
 
 def expression(compile_text: Callable[[str], object], example: str) -> ValueKind:
-    """Return a kind for the regular expressions that `compile_text` accepts; they stay texts."""
+    """Return a kind for regular expressions that `compile_text` accepts; they stay strings."""
 
     def read(raw: Any, directory: Path) -> str:
         if not _text(raw) or not raw.isprintable():
@@ -684,7 +735,7 @@ def expression(compile_text: Callable[[str], object], example: str) -> ValueKind
     return public_kind(f"a regular expression in the syntax of RE2, such as `'{example}'`", read)
 
 
-def _named_expressions(names: str, is_name: Callable[[str], object]) -> ValueKind:
+def _named_expressions(keys_description: str, is_name: Callable[[str], object]) -> ValueKind:
     """Return a kind for regular expressions that parts of requests must match, by name."""
 
     def read(raw: Any, directory: Path) -> HeaderFields:
@@ -701,7 +752,9 @@ def _named_expressions(names: str, is_name: Callable[[str], object]) -> ValueKin
                 raise entry_fault(name, str(error)) from None
         return HeaderFields(raw.items())
 
-    return ValueKind(f"a table of {names}, each with a regular expression", read, is_text=False)
+    return ValueKind(
+        f"a table of {keys_description}, each with a regular expression", read, is_text=False
+    )
 
 
 HEADER_EXPRESSIONS: Final = _named_expressions("header names", _is_header_name)
@@ -711,6 +764,7 @@ _TEXTS: Final = f"texts of a certificate ({', '.join(f'`{name}`' for name in MAT
 
 
 def _is_text_of_certificate(name: str) -> bool:
+    """Return True if routes can match this field of a certificate; otherwise raise an error."""
     if name not in MATCHED:
         raise entry_fault(name, f"expected one of the {_TEXTS}")
     return True
@@ -723,6 +777,7 @@ CERTIFICATE_EXPRESSIONS: Final = _named_expressions(_TEXTS, _is_text_of_certific
 def _read_secret(raw: Any, directory: Path) -> bytes:
     """Return the bytes of a secret; an error reveals nothing of `raw`."""
     try:
+        # The loader puts the secrets of a `secrets_file` into the document already decoded.
         secret = raw if isinstance(raw, bytes) else base64.b64decode(_text(raw), validate=True)
     except binascii.Error:
         raise ValueError("not base64") from None
@@ -736,7 +791,7 @@ SECRET: Final = ValueKind(
     _read_secret,
     lambda secret: "…",
 )
-"""32 random bytes in base64. Never shown."""
+"""A cluster secret: 32 random bytes in base64. It is never shown."""
 
 
 def _read_interface_address(raw: Any, directory: Path) -> IpInterface:
@@ -745,6 +800,7 @@ def _read_interface_address(raw: Any, directory: Path) -> IpInterface:
     if ip.is_unspecified or ip.is_loopback or ip.is_multicast or ip.is_link_local:
         raise ValueError("not an address that can move between machines")
     network = address.network
+    # Networks of /31 and /32 have no network or broadcast address.
     if ip.version == 4 and network.num_addresses > 2 and ip in (network[0], network[-1]):
         raise ValueError("the network or broadcast address")
     return address
@@ -758,8 +814,11 @@ INTERFACE_ADDRESS: Final = public_kind(
 
 
 NAME_CHARACTERS_MAX: Final = 240
-"""The longest delegated name: names within its zone, such as that of the hostmaster, are longer,
-and DNS allows 253 characters."""
+"""The longest name that a parent zone can delegate to the nodes (`dns.names`).
+
+DNS allows 253 characters, but names within the zone, such as that of the hostmaster, are longer
+than the zone's own name.
+"""
 
 
 def _read_delegated_name(raw: Any, directory: Path) -> str:
@@ -789,4 +848,4 @@ def _read_client_address(raw: Any, directory: Path) -> str:
 CLIENT_ADDRESS: Final = public_kind(
     'an IP address without a port, such as "203.0.113.1" or "2001:db8::1"', _read_client_address
 )
-"""An address that clients are sent to."""
+"""An address that the node's DNS server gives to clients."""

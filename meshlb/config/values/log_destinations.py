@@ -28,7 +28,7 @@ SEVERITIES: Final = ("emerg", "alert", "crit", "error", "warn", "notice", "info"
 
 @dataclass(frozen=True, slots=True)
 class Syslog:
-    """A syslog server that takes datagrams, and how to label the messages for it."""
+    """A syslog server that receives datagrams, and how to label the messages for it."""
 
     server: Address
     facility: str = "local7"
@@ -38,7 +38,7 @@ class Syslog:
 
     @property
     def priority(self) -> int:
-        """The number that begins each message."""
+        """The syslog priority (PRI) that begins each message; it encodes facility and severity."""
         return FACILITIES.index(self.facility) * len(SEVERITIES) + SEVERITIES.index(self.severity)
 
     def __str__(self) -> str:
@@ -55,10 +55,12 @@ _WORDS: Final[Mapping[str, LogDestination | None]] = {
     **dict.fromkeys(("syslog", "journal", "journald", "/dev/log"), Syslog(LOCAL_SYSLOG)),
     **dict.fromkeys(("off", "none", "no", "false", "discard"), None),
 }
+"""The words that name a destination instead of a file; None turns the log off."""
 
 _HOST: Final = r"(?P<host>[A-Za-z0-9_-]{1,63}(?:\.[A-Za-z0-9_-]{1,63})*|\[[0-9A-Fa-f:.]+\])"
 _server = re.compile(_HOST + r"(?::(?P<port>[1-9][0-9]{0,4}))?").fullmatch
 _as_server = re.compile(rf"(?:udp|syslog)(?:@|://)(.*)|({_HOST}:[0-9]+)").fullmatch
+"""Matches `udp@SERVER`, `syslog://SERVER` and the like (group 1), or `HOST:PORT` (group 2)."""
 _is_tag = re.compile(r"[A-Za-z0-9_.-]{1,32}").fullmatch
 _looks_foreign = re.compile(r"(?i)on|yes|true|console|\|.*|\w+[@:].*|\S+ .*").fullmatch
 
@@ -77,12 +79,13 @@ def _read(raw: Any, directory: Path) -> LogDestination | None:
 
 def _read_syslog(parameters: str) -> Syslog:
     """Read what follows `syslog:`, in the syntax of nginx."""
-    given = dict(parameter.partition("=")[::2] for parameter in parameters.split(","))
-    server = _read_server(given.pop("server")) if "server" in given else LOCAL_SYSLOG
-    has_hostname = given.pop("nohostname", None) is None
-    if given.keys() - {"facility", "severity", "tag"}:
+    # `[::2]` takes the name and the value, without the "=".
+    options = dict(parameter.partition("=")[::2] for parameter in parameters.split(","))
+    server = _read_server(options.pop("server")) if "server" in options else LOCAL_SYSLOG
+    has_hostname = options.pop("nohostname", None) is None
+    if options.keys() - {"facility", "severity", "tag"}:
         raise ValueError("unknown parameter")
-    syslog = Syslog(server, has_hostname=has_hostname, **given)
+    syslog = Syslog(server, has_hostname=has_hostname, **options)
     if syslog.facility in FACILITIES and syslog.severity in SEVERITIES and _is_tag(syslog.tag):
         return syslog
     raise ValueError("unknown facility or severity, or not a tag")

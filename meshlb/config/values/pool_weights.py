@@ -1,4 +1,8 @@
-"""Parses and names a `split`, such as `{ stable = 95, canary = 5 }`, in a file or an override."""
+"""Parses and names a `split`, such as `{ stable = 95, canary = 5 }`.
+
+A split divides a route's new sessions between pools. Its weights come from the configuration file,
+or from an override that a command has set.
+"""
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -9,10 +13,16 @@ from meshlb.config.values.kinds import entry_fault, public_kind
 from meshlb.model import BACKUP_WEIGHT, WEIGHT_MAX, PoolName
 
 POOLS_MAX: Final = 8
-"""The most pools of a split. A session that a node does not remember is looked for in each."""
+"""The most pools of a split.
+
+If a node does not remember the pool of a session, it has to search each of them.
+"""
 
 BACKUP: Final = "backup"
-"""How a file writes `BACKUP_WEIGHT`."""
+"""The word that stands for `BACKUP_WEIGHT` in a file.
+
+A backup pool gets new sessions only if no other pool of the split can accept them.
+"""
 
 
 class PoolWeights(tuple[tuple[PoolName, int], ...]):
@@ -31,13 +41,16 @@ class PoolWeights(tuple[tuple[PoolName, int], ...]):
         return split_name(self.pools)
 
     def __str__(self) -> str:
-        return " ".join(f"{pool}={BACKUP if n == BACKUP_WEIGHT else n}" for pool, n in self)
+        return " ".join(
+            f"{pool}={BACKUP if weight == BACKUP_WEIGHT else weight}" for pool, weight in self
+        )
 
 
 class FixedShares(PoolWeights):
-    """The weights of a Gateway API rule: the share of a pool without backends gets errors.
+    """The weights of a Gateway API rule, whose shares stay fixed even if a pool has no backends.
 
-    Only `kubernetes.gateway.backends` creates these, and it checks that API's limits.
+    The requests in the share of such a pool get errors. So these weights never equal plain
+    `PoolWeights`. Only `kubernetes.gateway.backends` creates them, and it checks that API's limits.
     """
 
     __slots__ = ()
@@ -72,11 +85,15 @@ def read_weights(raw: Any) -> PoolWeights:
 
 
 def _read_with_backups(raw: Any, directory: Path) -> PoolWeights:
+    """Read the weights of a configuration, in which a pool may also be a backup."""
     if isinstance(raw, FixedShares):
-        return raw
+        return raw  # It does not come from a file, and has been checked already.
     table = raw if isinstance(raw, Mapping) else {}
-    weights = read_weights({pool: 0 if each == BACKUP else each for pool, each in table.items()})
-    return PoolWeights((pool, BACKUP_WEIGHT if raw[pool] == BACKUP else n) for pool, n in weights)
+    # Backup pools count as 0 for the validation, and get their special weight afterwards.
+    weights = read_weights({pool: 0 if value == BACKUP else value for pool, value in table.items()})
+    return PoolWeights(
+        (pool, BACKUP_WEIGHT if raw[pool] == BACKUP else weight) for pool, weight in weights
+    )
 
 
 NUMBERS: Final = (

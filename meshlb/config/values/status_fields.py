@@ -1,4 +1,7 @@
-"""Header fields for certain statuses, such as `{ "5xx" = { "Cache-Control" = "no-store" } }`."""
+"""Options that set response headers only for certain statuses.
+
+An example of a value is `{ "5xx" = { "Cache-Control" = "no-store" } }`.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -13,20 +16,20 @@ _is_key = re.compile(r"(?:[2-5](?:[0-9][0-9]|xx)(?: (?!\Z)|\Z))+").fullmatch
 
 
 class StatusFields(tuple[tuple[str, HeaderFields], ...]):
-    """Header fields and their values, by one or more statuses such as `404 5xx`."""
+    """Pairs of (statuses, header fields), where the statuses are a text such as `404 5xx`."""
 
     __slots__ = ()
 
     def at(self, status: int) -> Iterator[tuple[str, str]]:
-        """Yield the fields for one status."""
-        mine = {str(status), f"{status // 100}xx"}
-        for key, fields in self:
-            if not mine.isdisjoint(key.split()):
+        """Yield the name and the value of each header field that applies to `status`."""
+        matching_statuses = {str(status), f"{status // 100}xx"}
+        for statuses, fields in self:
+            if not matching_statuses.isdisjoint(statuses.split()):
                 yield from fields
 
 
-def by_status(values: ValueKind) -> ValueKind:
-    """Return a kind for tables by status, whose inner tables `values` reads."""
+def by_status(fields_kind: ValueKind) -> ValueKind:
+    """Return the kind of a table whose keys are statuses, and whose values `fields_kind` reads."""
 
     def read(raw: Any, directory: Path) -> StatusFields:
         if not isinstance(raw, Mapping):
@@ -37,16 +40,16 @@ def by_status(values: ValueKind) -> ValueKind:
         if _is_key(key) is None:
             raise entry_fault(key, 'expected statuses, such as "404", "5xx" or "200 206 3xx"')
         try:
-            fields: HeaderFields = values.read(raw, Path())
+            fields: HeaderFields = fields_kind.read(raw, Path())
         except PydanticCustomError as error:
             raise entry_fault(key, error.message()) from None
         except ValueError:
-            raise entry_fault(key, f"expected {values.allowed}") from None
+            raise entry_fault(key, f"expected {fields_kind.allowed}") from None
         return fields
 
     return ValueKind(
         'a table of statuses, such as "404", "5xx" or "200 206 3xx", each with '
-        + values.allowed.replace(" such as", " as in", 1),
+        + fields_kind.allowed.replace(" such as", " as in", 1),
         read,
         lambda fields: "{}",
         is_text=False,
