@@ -1,7 +1,7 @@
-"""Warnings about certificates with which a node starts, but which its peers will refuse.
+"""Warns about certificates that a node can start with, but that its peers will refuse.
 
-An example is a chain without its intermediate CA. These are not errors, because only the peers know
-what they trust. `dates` warns about a certificate's own expiry.
+An example is a chain without its intermediate CA. These are warnings and not errors, because only
+the peers know what they trust. `dates` warns about the expiry of the leaf certificate itself.
 """
 
 import functools
@@ -35,72 +35,92 @@ from meshlb.core.protocols.tls.certificate_choice import KEY_TYPES
 
 
 def warnings(settings: Settings, *, with_guesses: bool) -> Iterator[str]:
-    """Yield a line for each such file; those that cannot be read are left out.
+    """Yield a warning for each problem in the CA files and in the listeners' certificates.
+
+    Files that cannot be read are skipped.
 
     Args:
-        with_guesses: whether to warn of a chain that is complete only if its issuer is the root of
-            a private CA, which the files do not tell.
+        with_guesses: whether to warn about a missing issuer even if the chain may be complete.
+            That is so if the issuer is the root of a private CA, which the files do not reveal.
     """
-    tables = [each.tls for each in settings.listeners if each.tls is not None]
-    trusted: list[x509.Certificate] = []
+    tls_tables = [listener.tls for listener in settings.listeners if listener.tls is not None]
+    trusted_roots: list[x509.Certificate] = []
     for path in _files_of_authorities(settings):
         with suppress(ValueError):
             authorities = Authorities(path)
-            trusted += filter(is_root, authorities.certificates)
+            trusted_roots += filter(is_root, authorities.certificates)
             yield from _without_root(path, authorities)
-    for path in dict.fromkeys(pair.cert for tls in tables for pair in tls.pairs):
+
+    for path in dict.fromkeys(pair.cert for tls in tls_tables for pair in tls.pairs):
         with suppress(ValueError):
-            own, *others = read_certificates(path)
-            yield from _unusable(path, own)
-            if usable_until([own, *others]) < utc_now() < own.not_valid_after_utc:
-                issuer = issuer_of(own).rfc4514_string()
+            leaf, *chain_cas = read_certificates(path)
+            yield from _unusable(path, leaf)
+            # The leaf has not expired yet, but the intermediate that issued it has.
+            if usable_until([leaf, *chain_cas]) < utc_now() < leaf.not_valid_after_utc:
+                issuer = issuer_of(leaf).rfc4514_string()
                 yield f"{path}: the certificate of {issuer} has expired; get the CA's current one"
-            if (with_guesses or _issuer_url(own)) and _lacks_issuer(own, [*others, *trusted]):
-                yield _missing_issuer(path, own)
+            # An issuer URL suggests a public CA, so a missing issuer is then more than a guess.
+            checks_issuer = with_guesses or _issuer_url(leaf)
+            if checks_issuer and _lacks_issuer(leaf, [*chain_cas, *trusted_roots]):
+                yield _missing_issuer(path, leaf)
 
 
 def _files_of_authorities(settings: Settings) -> list[Path]:
-    named = [each.tls.client_ca for each in settings.listeners if each.tls is not None]
-    named += [each.tls.ca for each in settings.pools.values() if each.tls is not None]
+    """Return the CA files of the listeners, the pools and the cluster, without duplicates."""
+    ca_files = [
+        listener.tls.client_ca for listener in settings.listeners if listener.tls is not None
+    ]
+    ca_files += [pool.tls.ca for pool in settings.pools.values() if pool.tls is not None]
     if settings.cluster is not None and settings.cluster.tls is not None:
-        named.append(settings.cluster.tls.ca)
-    return list(dict.fromkeys(filter(None, named)))
+        ca_files.append(settings.cluster.tls.ca)
+    return list(dict.fromkeys(filter(None, ca_files)))
 
 
 def _without_root(path: Path, authorities: Authorities) -> Iterator[str]:
-    """Find intermediate CAs that OpenSSL does not trust; see `Authorities.load`."""
+    """Warn about intermediate CAs whose issuer is missing from a file that has other roots.
+
+    OpenSSL does not trust such a CA. In a file without any root it does; see `Authorities.load`.
+    """
     subjects = set(map(subject_of, authorities.certificates))
-    roots = {subject_of(each) for each in authorities.certificates if is_root(each)}
-    for each in authorities.certificates if roots else ():
-        if is_authority(each) and subject_of(each) not in roots and issuer_of(each) not in subjects:
+    root_subjects = {subject_of(ca) for ca in authorities.certificates if is_root(ca)}
+    if not root_subjects:
+        return
+    for ca in authorities.certificates:
+        if (
+            is_authority(ca)
+            and subject_of(ca) not in root_subjects
+            and issuer_of(ca) not in subjects
+        ):
             yield (
-                f"{path}: certificates from {subject_of(each).rfc4514_string()} are refused,"
-                f" because the file has other roots, but not {issuer_of(each).rfc4514_string()};"
+                f"{path}: certificates from {subject_of(ca).rfc4514_string()} are refused,"
+                f" because the file has other roots, but not {issuer_of(ca).rfc4514_string()};"
                 " append that certificate"
             )
 
 
-def _unusable(path: Path, own: x509.Certificate) -> Iterator[str]:
-    if key_type_of(own) not in KEY_TYPES:
+def _unusable(path: Path, leaf: x509.Certificate) -> Iterator[str]:
+    """Warn about a key type, key usage or lack of names for which clients refuse a certificate."""
+    if key_type_of(leaf) not in KEY_TYPES:
         yield (
             f"{path}: clients expect an RSA key, or ECDSA with P-256 or P-384, but this one is"
-            f" {key_type_of(own)}; get a certificate for a new key"
+            f" {key_type_of(leaf)}; get a certificate for a new key"
         )
-    if not is_for_servers(own):
+    if not is_for_servers(leaf):
         yield f"{path}: lacks the extended key usage serverAuth; get a certificate for a server"
-    if not served_names(own) and not is_root(own):
+    if not served_names(leaf) and not is_root(leaf):
         yield (
             f"{path}: has no alternative names (SAN), so browsers refuse it; have it issued again"
             " with the host names"
         )
 
 
-def _lacks_issuer(own: x509.Certificate, known: Certificates) -> bool:
-    """Return whether the issuer is neither among `known` nor a CA of this machine."""
-    if is_root(own) or any(is_issued_by(own, each) for each in known):
+def _lacks_issuer(leaf: x509.Certificate, known_cas: Certificates) -> bool:
+    """Return whether the issuer of `leaf` is neither in `known_cas` nor a CA of the system."""
+    if is_root(leaf) or any(is_issued_by(leaf, ca) for ca in known_cas):
         return False
-    name = issuer_of(own).public_bytes()
-    return not any(name in der for der in _system_authorities())
+    issuer_der = issuer_of(leaf).public_bytes()
+    # This searches each system CA's DER for the encoded name, without parsing the certificate.
+    return not any(issuer_der in der for der in _system_authorities())
 
 
 @functools.cache
@@ -108,23 +128,29 @@ def _system_authorities() -> list[bytes]:
     return ssl.create_default_context().get_ca_certs(binary_form=True)
 
 
-def _missing_issuer(path: Path, own: x509.Certificate) -> str:
-    file = shlex.quote(str(path))
-    url = _issuer_url(own)
-    issuer = issuer_of(own).rfc4514_string()
-    lacks = f"{path}: expected the whole chain, but the certificate of {issuer} is missing"
+def _missing_issuer(path: Path, leaf: x509.Certificate) -> str:
+    """Return the warning about a missing issuer, with a command that completes the chain."""
+    quoted_path = shlex.quote(str(path))
+    url = _issuer_url(leaf)
+    issuer = issuer_of(leaf).rfc4514_string()
+    problem = f"{path}: expected the whole chain, but the certificate of {issuer} is missing"
     if url:
-        fetch = f"curl -fsS {shlex.quote(url)} | openssl x509"
-        cause = f"{lacks}, and many clients refuse that;"
+        print_issuer = f"curl -fsS {shlex.quote(url)} | openssl x509"
+        cause = f"{problem}, and many clients refuse that;"
     else:
-        fetch = "openssl x509 -in INTERMEDIATE"
-        cause = f"{lacks}; unless that is a root CA which clients trust, add the intermediate one:"
-    whole = shlex.quote(f"{path}-fullchain.pem")
-    return f"{cause} run `(openssl x509 -in {file}; {fetch}) > {whole}`, and use that file"
+        print_issuer = "openssl x509 -in INTERMEDIATE"
+        cause = (
+            f"{problem}; unless that is a root CA which clients trust, add the intermediate one:"
+        )
+    full_chain_file = shlex.quote(f"{path}-fullchain.pem")
+    return (
+        f"{cause} run `(openssl x509 -in {quoted_path}; {print_issuer}) > {full_chain_file}`,"
+        " and use that file"
+    )
 
 
 def _issuer_url(certificate: x509.Certificate) -> str:
-    """Return where the CA publishes its certificate, as all public CAs do; or an empty text."""
+    """Return the URL of the issuer's certificate, which all public CAs state; empty if none."""
     for access in extension(certificate, x509.AuthorityInformationAccess) or ():
         url = access.access_location.value
         is_issuer = access.access_method == AuthorityInformationAccessOID.CA_ISSUERS

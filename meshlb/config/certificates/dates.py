@@ -1,12 +1,16 @@
-"""The validity periods of certificates, and the warnings about them.
-
-The code that reads certificates is imported only when needed, as many nodes have none.
+"""The validity periods of certificates, and when to warn about them.
 
 The log and `meshlb status` warn 14 days before a certificate, chain, CA, revocation list or
-outgoing JSON Web Token expires. For regularly renewed items they warn only in the last fifth of the
-lifetime (a tenth for tokens). These are revocation lists; certificates from ACME, of backends, or
-renewed while the node ran; and certificates and tokens that last at most 12 hours. The system's
-CAs, and files with more than 50 CAs, are not watched.
+outgoing JSON Web Token expires. For items that are renewed regularly, they warn only in the last
+fifth of the lifetime (the last tenth for tokens). Those items are:
+
+- revocation lists;
+- certificates from ACME, those of backends, and those that were renewed while the node ran;
+- certificates and tokens that last at most 12 hours.
+
+The system's CAs, and files with more than 50 CAs, are not watched.
+
+The code that reads certificates is imported only when it is needed, as many nodes have none.
 """
 
 import contextlib
@@ -25,15 +29,21 @@ SHORT_LIVED: Final = timedelta(hours=12)
 """A certificate or token with at most this lifetime is assumed to be renewed automatically."""
 
 SOON_SHARE: Final = 0.2
-"""A renewal is overdue once only this share of the lifetime is left; most happen at a third."""
+"""A renewal is overdue once only this fraction of the lifetime is left.
+
+Most renewals happen when a third is left.
+"""
 
 
 def notice(lifetime: timedelta, *, is_renewed: bool, share: float = SOON_SHARE) -> timedelta:
     """Return how long before its expiry an item causes a warning.
 
-    An item that is renewed regularly (`is_renewed`) warns only once its renewal is overdue.
+    An item that is renewed regularly (`is_renewed`), or is short-lived, causes a warning only once
+    its renewal is overdue, that is, in the last `share` of its lifetime.
     """
-    return min(SOON, lifetime * share) if is_renewed or lifetime <= SHORT_LIVED else SOON
+    if is_renewed or lifetime <= SHORT_LIVED:
+        return min(SOON, lifetime * share)
+    return SOON
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,48 +54,54 @@ class Lifetime:
     begins: datetime
     ends: datetime
     names: tuple[str, ...] = ()
+    """The DNS names and IP addresses that the certificate is valid for."""
     is_renewed: bool = False
+    """Whether the certificate is renewed regularly, so that its warning can come later."""
     chain_ends: datetime | None = field(default=None, compare=False)
-    """When the first of the issuers in its file expires."""
+    """The earliest expiry among the CA certificates in the same file; None if it has none."""
 
     def condition(self, now: datetime) -> str:
-        """Return why the certificate is not valid at `now`, or soon will not be; else nothing."""
+        """Return why the certificate is invalid at `now` or soon will be; empty if neither."""
         if now > self.ends:
             return f"expired at {_shown(self.ends)}"
         if now < self.begins:
             return f"is not valid before {_shown(self.begins)}"
-        soon = notice(self.ends - self.begins, is_renewed=self.is_renewed)
-        return f"expires soon, at {_shown(self.ends)}" if self.ends < now + soon else ""
+        warn_before = notice(self.ends - self.begins, is_renewed=self.is_renewed)
+        return f"expires soon, at {_shown(self.ends)}" if self.ends < now + warn_before else ""
 
     def fault(self, now: datetime) -> str | None:
         """Return why the certificate is not valid at `now`, or None if it is."""
         return None if self.begins <= now <= self.ends else self.warning(now)
 
     def warning(self, now: datetime) -> str | None:
-        """Return a line with the file and its `condition`, or None if all is well."""
+        """Return the file's path and its validity problem as one line; None if there is none."""
         return f"{self.path}: {condition}" if (condition := self.condition(now)) else None
 
 
 def out_of_date(path: Path, now: datetime) -> Iterator[str]:
-    """Yield why other members refuse the node's certificate now; nothing if it cannot be read."""
+    """Yield an error if the node's cluster certificate at `path` is not valid at `now`.
+
+    Other members refuse such a certificate. An unreadable file yields nothing.
+    """
     for lifetime in lifetimes([path]):
         if (fault := lifetime.fault(now)) is not None:
             yield f"cluster.tls.cert: {fault}"
 
 
 def lifetimes(paths: Iterable[Path]) -> Iterator[Lifetime]:
-    """Yield the lifetime of the first certificate in each file; unreadable files are left out."""
+    """Yield the lifetime of the leaf certificate in each file; unreadable files are skipped."""
     for path in paths:
+        # The import is inside the loop, so that a node without certificates never loads it.
         from meshlb.config.certificates.loading import read_certificates, served_names
 
         with contextlib.suppress(ValueError):
-            first, *issuers = read_certificates(path)
-            chain_ends = min((each.not_valid_after_utc for each in issuers), default=None)
-            names = tuple(served_names(first))
+            leaf, *issuers = read_certificates(path)
+            chain_ends = min((ca.not_valid_after_utc for ca in issuers), default=None)
+            names = tuple(served_names(leaf))
             yield Lifetime(
                 path,
-                first.not_valid_before_utc,
-                first.not_valid_after_utc,
+                leaf.not_valid_before_utc,
+                leaf.not_valid_after_utc,
                 names,
                 chain_ends=chain_ends,
             )

@@ -16,8 +16,9 @@ ALGORITHMS: Final = ("hmac-sha256", "hmac-sha384", "hmac-sha512", "hmac-sha224",
 """The algorithms of TSIG keys; RFC 8945 forbids MD5."""
 
 KEY_FILE_BYTES_MAX: Final = 64 << 10
-"""How much of a key's file is read; a key takes a hundred bytes, and the rest is for comments."""
+"""How much of a key file is read; a key takes a hundred bytes, and the rest is for comments."""
 
+# Splits BIND's syntax into (quoted text, bare word) pairs. Comments match with both parts empty.
 _words = re.compile(r'"([^"\n]*)"|(?:#|//)[^\n]*|/\*.*?(?:\*/|\Z)|([^\s{};"]+)', re.DOTALL).findall
 _is_base64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2,4}={0,2}").fullmatch
 
@@ -31,7 +32,10 @@ class TsigKey(NamedTuple):
 
 
 def record_name(host: str, alias: str | None) -> str:
-    """Return the name of the TXT record that proves control of `host` (RFC 8555 8.4)."""
+    """Return the name of the TXT record that proves control of `host` (RFC 8555 8.4).
+
+    With the option `alias`, the records of all hosts are published under that name instead.
+    """
     return alias or f"_acme-challenge.{host.removeprefix('*.')}"
 
 
@@ -48,10 +52,12 @@ def read_tsig_key(path: Path) -> TsigKey:
     """
     try:
         with path.open("rb") as file:
-            found = _words(text_of(path, file.read(KEY_FILE_BYTES_MAX)))
+            tokens = _words(text_of(path, file.read(KEY_FILE_BYTES_MAX)))
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror or error}") from None
-    match [quoted or bare for quoted, bare in found if quoted or bare]:
+
+    # BIND allows `algorithm` and `secret` in either order.
+    match [quoted or bare for quoted, bare in tokens if quoted or bare]:
         case ["key", name, "algorithm", algorithm, "secret", secret] | [
             "key",
             name,
@@ -66,6 +72,7 @@ def read_tsig_key(path: Path) -> TsigKey:
                 f"{path}: expected one key as `tsig-keygen` writes it:"
                 ' key "NAME" { algorithm hmac-sha256; secret "BASE64"; };'
             )
+
     if algorithm.lower() not in ALGORITHMS:
         raise ValueError(f"{path}: expected one of the algorithms {', '.join(ALGORITHMS)}")
     if len(secret) % 4 or not _is_base64(secret):
@@ -76,8 +83,16 @@ def read_tsig_key(path: Path) -> TsigKey:
 def faults(
     document: Mapping[str, Any], acme: Mapping[str, Any], shown: str, directory: Path
 ) -> Iterator[str]:
-    """Yield the faults that concern DNS-01 in the table `acme`, whose option path is `shown`."""
-    names, dns = [*paths.texts(acme.get("names"))], acme.get("dns")
+    """Yield the configuration errors that concern the DNS-01 challenge of one `acme` table.
+
+    Args:
+        document: the whole parsed file, whose values may still have wrong types.
+        acme: the table to check.
+        shown: its option path as errors print it, such as `listener[0].tls.acme`.
+        directory: the directory at which relative paths start.
+    """
+    names = [*paths.texts(acme.get("names"))]
+    dns = acme.get("dns")
     if dns is None:
         remedy = 'add `dns = { by = "nodes" }`, or with "rfc2136" or "command"'
         if acme.get("challenge") == "dns-01":
@@ -85,29 +100,33 @@ def faults(
         elif any(name.startswith("*.") for name in names):
             yield f"{shown}.names: a wildcard requires the DNS challenge; {remedy}"
     if not isinstance(dns, Mapping):
-        return
+        return  # The table is missing, or the schema reports its wrong type.
     if acme.get("challenge", "dns-01") != "dns-01":
         yield f'{shown}.challenge: expected "dns-01" with the table `dns`; remove one of them'
     for name in names:
         if as_ip(name) is not None:
             yield f"{shown}.names: DNS cannot prove control of the address {name}; remove it"
-    by = dns.get("by")
+
+    publisher = dns.get("by")
     for option in ("server", "key_file"):
-        if by == "rfc2136" and option not in dns:
+        if publisher == "rfc2136" and option not in dns:
             yield f'{shown}.dns.{option}: required with `by = "rfc2136"`'
-        elif by in ("nodes", "command") and option in dns:
+        elif publisher in ("nodes", "command") and option in dns:
             yield f'{shown}.dns.{option}: has no effect without `by = "rfc2136"`; remove it'
-    if by == "rfc2136" and isinstance(dns.get("key_file"), str):
+    if publisher == "rfc2136" and isinstance(dns.get("key_file"), str):
         try:
             read_tsig_key(directory / dns["key_file"])
         except ValueError as error:
             yield f"{shown}.dns.key_file: {error}"
-    if by == "nodes":
+
+    if publisher == "nodes":
         for option in sorted(dns.keys() & {"nameservers", "propagation_timeout"}):
             yield f'{shown}.dns.{option}: has no effect with `by = "nodes"`; remove it'
+        # The nodes' own name server can publish a record only in a zone that `[dns]` serves.
         zones = _normalised([raw for _, raw in paths.find(document, "dns.names")])
         hosts = _normalised([name.removeprefix("*.") for name in names])
-        for record in _normalised(dns.get("alias")) or [record_name(h, None) for h in hosts]:
+        records = _normalised(dns.get("alias")) or [record_name(host, None) for host in hosts]
+        for record in records:
             if not any(f".{record}".endswith(f".{zone}") for zone in zones):
                 yield (
                     f'{shown}.dns: the nodes do not answer for "{record}"; add it to `names` in'
@@ -116,9 +135,12 @@ def faults(
 
 
 def _normalised(raw: object) -> list[str]:
-    """Return the names in a value as DNS spells them; the schema reports those that are invalid."""
-    found: dict[str, None] = {}
+    """Return the DNS names in an option's value in canonical form, without duplicates.
+
+    Invalid names are skipped, because the schema reports them.
+    """
+    unique_names: dict[str, None] = {}
     for name in paths.texts(raw):
         with suppress(ValueError):
-            found[DELEGATED_NAME.read(name, Path())] = None
-    return [*found]
+            unique_names[DELEGATED_NAME.read(name, Path())] = None
+    return [*unique_names]

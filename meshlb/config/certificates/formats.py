@@ -1,8 +1,8 @@
-"""Finds certificates and private keys in the formats in which people have them.
+"""Finds certificates and private keys in files, in all the formats that operators have them in.
 
-It reads PEM in any layout and encoding, DER, PKCS#7, PKCS#12 without a password, and all of these
-in base64. For other content, such as a Java key store, the error says what to do. No message shows
-a key.
+It reads PEM in any layout and text encoding, DER, PKCS#7, PKCS#12 without a password, and all of
+these wrapped in base64. For other content, such as a Java key store, the error says what to do. No
+error message contains a key.
 """
 
 import base64
@@ -21,50 +21,53 @@ from cryptography.exceptions import InternalError, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+# The labels of PEM blocks, as in `-----BEGIN CERTIFICATE-----`.
 _CERTIFICATE: Final = "CERTIFICATE"
 _TRUSTED: Final = "TRUSTED CERTIFICATE"
 _KEY: Final = "PRIVATE KEY"
 _LOCKED_KEY: Final = "ENCRYPTED PRIVATE KEY"
 
 _pem_blocks = re.compile(
-    # Any other text in front of a block, such as `#`, comments it out.
+    # A block begins at the start of a line or right after the previous block, and may be indented
+    # or quoted. Any other text in front of it, such as `#`, comments it out.
     r"""(?:^|(?<=-----))[ \t"']*-----BEGIN (?P<label>[A-Z0-9 #]{1,40})-----"""
     r"(?P<body>.*?)(?=-----|\Z)(?P<end>-----END )?",
     re.MULTILINE | re.DOTALL,
 ).finditer
 
 _SEQUENCE: Final = b"\x30"
-_JAVA_KEY_STORES: Final = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")
+_JAVA_KEY_STORES: Final = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")  # JKS and JCEKS
+# PKCS#12 begins with a SEQUENCE, its length, the INTEGER 3 (the version), and another SEQUENCE.
 _is_pkcs12 = re.compile(rb"\x30[\x80-\x83].{0,3}\x02\x01\x03\x30", re.DOTALL).match
 _RC2: Final = bytes.fromhex("060a2a864886f70d010c0106")
-"""The identifier of the cipher in old PKCS#12 files, for which OpenSSL 3 needs `-legacy`."""
+"""The OID of RC2 in DER. Old PKCS#12 files use this cipher, for which OpenSSL 3 needs `-legacy`."""
 
 _UNREADABLE: Final = (ValueError, UnsupportedAlgorithm, InternalError, x509.InvalidVersion)
 
 
 class FoundCertificate(NamedTuple):
-    """A certificate of a file."""
+    """A certificate that was found in a file."""
 
     parsed: x509.Certificate
     pem: bytes
-    """The form that OpenSSL reads, with the trust settings that the file may have."""
+    """The PEM to give to OpenSSL, including any trust settings from the file."""
 
 
 class FoundKey(NamedTuple):
-    """A private key of a file."""
+    """A private key that was found in a file."""
 
     parsed: Any
     pem: bytes
-    """The form that OpenSSL reads."""
+    """The PEM to give to OpenSSL."""
 
 
 class _Block(NamedTuple):
-    """One object of a file, with the label that it has in PEM."""
+    """One object in a file, such as a certificate or a key, with the label that PEM gives it."""
 
     label: str
     der: bytes
     damage: str = ""
-    """Why `der` is missing, to complete a sentence about the object."""
+    """Why `der` is empty, as the end of a sentence such as "the key is cut short"."""
 
     @property
     def pem(self) -> bytes:
@@ -75,7 +78,7 @@ class _Block(NamedTuple):
 
 @contextmanager
 def _quietly() -> Iterator[None]:
-    """Silence warnings about flaws that OpenSSL accepts, which even public CAs have."""
+    """Silence `cryptography` about flaws that OpenSSL accepts, and that even public CAs have."""
     with warnings.catch_warnings(action="ignore", category=UserWarning):
         yield
 
@@ -107,24 +110,27 @@ def key_in(path: Path, content: bytes, *, validate: bool) -> FoundKey:
     """Return the first private key in `content`, which was read from `path`.
 
     Args:
-        validate: whether to test the numbers of an RSA key, which takes up to half a second.
+        validate: whether to check that an RSA key is mathematically consistent, which takes up to
+            half a second.
 
     Raises:
-        ValueError: there is none that can be used; the message says what to do.
+        ValueError: there is no usable key; the message says what to do.
     """
     blocks = _blocks(path, content)
-    block = next((each for each in blocks if each.label.endswith(_KEY)), None)
+    block = next((candidate for candidate in blocks if candidate.label.endswith(_KEY)), None)
     if block is None:
         raise ValueError(f"{path}: expected a private key, but {_instead(content, blocks)}")
-    old = _quoted(path)
-    new = _quoted(path, "-plain.pem")
+
+    source_file = _quoted(path)
+    plain_file = _quoted(path, "-plain.pem")
     if block.label == _LOCKED_KEY:
         raise ValueError(
             f"{path}: expected a key without a passphrase, but it has one; run"
-            f" `openssl pkey -in {old} -out {new}`, and use that file"
+            f" `openssl pkey -in {source_file} -out {plain_file}`, and use that file"
         )
     if block.label == f"OPENSSH {_KEY}":
         raise ValueError(f"{path}: expected the key of a certificate, but found a key for SSH")
+
     try:
         parsed = serialization.load_pem_private_key(
             block.pem, password=None, unsafe_skip_rsa_key_validation=not validate
@@ -154,22 +160,26 @@ def _certificates(block: _Block) -> list[FoundCertificate]:
         try:
             parsed = [x509.load_der_x509_certificate(block.der)]
         except ValueError:
-            parsed = _pkcs7(block.der)  # Windows labels these as a certificate too.
-        return [FoundCertificate(each, each.public_bytes(Encoding.PEM)) for each in parsed]
-    if block.label == _TRUSTED:  # Trust settings follow the certificate.
+            parsed = _pkcs7(block.der)  # Windows also labels PKCS#7 bundles as CERTIFICATE.
+        return [FoundCertificate(cert, cert.public_bytes(Encoding.PEM)) for cert in parsed]
+    if block.label == _TRUSTED:  # In this form, OpenSSL's trust settings follow the certificate.
         certificate = x509.load_der_x509_certificate(_first_element(block.der))
         return [FoundCertificate(certificate, block.pem)]
     return []
 
 
 def _first_element(der: bytes) -> bytes:
-    """Return the first element of `der`, which is longer than 127 bytes (X.690 8.1.3.5)."""
+    """Return the first ASN.1 element of `der`, assuming that it is longer than 127 bytes.
+
+    Its length then has the long form (X.690 8.1.3.5): after the tag comes a byte whose low seven
+    bits count the bytes of the length.
+    """
     header_bytes = 2 + (int.from_bytes(der[1:2]) & 0x7F)
     return der[: header_bytes + int.from_bytes(der[2:header_bytes])]
 
 
 def _pkcs7(der: bytes) -> list[x509.Certificate]:
-    from cryptography.hazmat.primitives.serialization import pkcs7  # It imports `email`.
+    from cryptography.hazmat.primitives.serialization import pkcs7  # Late, as it imports `email`.
 
     return pkcs7.load_der_pkcs7_certificates(der)
 
@@ -178,17 +188,18 @@ def _pkcs7(der: bytes) -> list[x509.Certificate]:
 
 
 def _blocks(path: Path, content: bytes) -> list[_Block]:
-    """Return the objects of a file; vaults and Kubernetes hand whole files out in base64."""
+    """Return the objects in a file, which may be in base64, as vaults and Kubernetes supply it."""
     return _unwrapped(path, content) or _unwrapped(path, _from_base64(_ascii(content)))
 
 
 def _unwrapped(path: Path, content: bytes) -> list[_Block]:
+    """Return the objects in PKCS#12, PEM or DER; raise `ValueError` for a Java key store."""
     if content.startswith(_JAVA_KEY_STORES):
-        between = _quoted(path, "-converted.p12")
+        p12_out = _quoted(path, "-converted.p12")
         raise ValueError(
             f"{path}: expected PEM, DER or PKCS#12, but found a Java key store; run `keytool"
-            f" -importkeystore -srckeystore {_quoted(path)} -destkeystore {between} -deststoretype"
-            f" PKCS12 && openssl pkcs12 -in {between} -nodes -out {_quoted(path, '-plain.pem')}`,"
+            f" -importkeystore -srckeystore {_quoted(path)} -destkeystore {p12_out} -deststoretype"
+            f" PKCS12 && openssl pkcs12 -in {p12_out} -nodes -out {_quoted(path, '-plain.pem')}`,"
             " and use that file"
         )
     if _is_pkcs12(content):
@@ -197,7 +208,10 @@ def _unwrapped(path: Path, content: bytes) -> list[_Block]:
 
 
 def _ascii(content: bytes) -> str:
-    """Return the ASCII characters of a text in any encoding, or in several, with LF as line end."""
+    """Return the ASCII characters of a text in any encoding, or in several, with LF as line end.
+
+    Dropping NUL and non-ASCII bytes takes care of UTF-16 and of byte order marks.
+    """
     text = content.replace(b"\0", b"").decode("ascii", errors="ignore").replace("\r", "\n")
     if "\n" not in text.strip():  # It was copied from a string in JSON.
         text = text.replace("\\r", "").replace("\\n", "\n")
@@ -205,7 +219,7 @@ def _ascii(content: bytes) -> str:
 
 
 def _from_base64(text: str) -> bytes:
-    """Return what `text` encodes; nothing if it is not base64."""
+    """Return the bytes that `text` encodes; empty if it is not base64."""
     try:
         return base64.b64decode("".join(text.split()), validate=True)
     except binascii.Error:
@@ -213,8 +227,9 @@ def _from_base64(text: str) -> bytes:
 
 
 def _pem(text: str) -> Iterator[_Block]:
+    """Yield the PEM blocks in `text`; one that is not valid base64 has an empty `der`."""
     for match in _pem_blocks(text):
-        if "Proc-Type: 4,ENCRYPTED" in match["body"]:
+        if "Proc-Type: 4,ENCRYPTED" in match["body"]:  # OpenSSL's traditional encrypted key.
             yield _Block(_LOCKED_KEY, b"")
         elif match["end"] is None:
             yield _Block(match["label"], b"", "is cut short: it has no END line")
@@ -223,15 +238,17 @@ def _pem(text: str) -> Iterator[_Block]:
 
 
 def _der(content: bytes) -> list[_Block]:
-    """Return the object in a binary file; nothing if it is of no known kind."""
+    """Return the one object in a DER file, or an empty list if it is of no known kind."""
     if not content.startswith(_SEQUENCE):
         return []
+
+    # DER has no labels, so try each parser in turn.
     with suppress(*_UNREADABLE):
         try:
             key = serialization.load_der_private_key(
                 content, password=None, unsafe_skip_rsa_key_validation=True
             )
-        except TypeError:
+        except TypeError:  # This is how `cryptography` reports that a password is needed.
             return [_Block(_LOCKED_KEY, b"")]
         return [_key_block(key)]
     readers: dict[str, Callable[[bytes], object]] = {
@@ -247,10 +264,11 @@ def _der(content: bytes) -> list[_Block]:
 
 
 def _pkcs12(path: Path, content: bytes) -> list[_Block]:
+    """Return the certificates and the key in a PKCS#12 file that has no password."""
     from cryptography.hazmat.primitives.serialization import pkcs12
 
     try:
-        key, own, others = pkcs12.load_key_and_certificates(content, password=None)
+        key, leaf, cas = pkcs12.load_key_and_certificates(content, password=None)
     except (*_UNREADABLE, TypeError):
         legacy = " -legacy" if _RC2 in content else ""
         raise ValueError(
@@ -258,8 +276,10 @@ def _pkcs12(path: Path, content: bytes) -> list[_Block]:
             f" `openssl pkcs12{legacy} -in {_quoted(path)} -nodes -out"
             f" {_quoted(path, '-plain.pem')}`, and use that file"
         ) from None
-    certificates = others if own is None else [own, *others]
-    blocks = [_Block(_CERTIFICATE, each.public_bytes(Encoding.DER)) for each in certificates]
+    certificates = cas if leaf is None else [leaf, *cas]
+    blocks = [
+        _Block(_CERTIFICATE, certificate.public_bytes(Encoding.DER)) for certificate in certificates
+    ]
     return blocks if key is None else [*blocks, _key_block(key)]
 
 
@@ -271,7 +291,7 @@ def _key_block(key: Any) -> _Block:
 
 
 def _instead(content: bytes, blocks: list[_Block]) -> str:
-    """Say what a file has in place of what was expected, and what to do."""
+    """Return the end of an error message: what the file contains instead, and what to do."""
     if not content.strip():
         return "the file is empty"
     if not blocks:
@@ -289,7 +309,9 @@ def _instead(content: bytes, blocks: list[_Block]) -> str:
 def _quoted(path: Path, ending: str = "") -> str:
     """Quote `path` + `ending` for a shell command in an error message.
 
-    A pushed file (see `drafts`) is shown as `./NAME`: once refused, only the operator has it.
+    A file that came with a push of the configuration (see `drafts`) is shown as `./NAME`. The node
+    does not keep a refused file, so the operator has to run the command on their own copy.
     """
+    # The path of a pushed file prints as one location, but opens another.
     is_pushed = os.fspath(path) != str(path)
     return shlex.quote(f"./{path.name}{ending}" if is_pushed else f"{path}{ending}")

@@ -1,8 +1,9 @@
-"""The CA with which nodes sign their own certificates: the content of `issuer_file`.
+"""Creates and reads the CA in `issuer_file`, with which nodes sign their own certificates.
 
-Neither the CA nor its certificates expire. A certificate's key exists only in the memory of a node
-that also has the CA's key, so a short life would protect nothing. It would only lock operators out
-of a machine whose clock is wrong.
+These certificates are for the admin API and the Redis port. Neither the CA nor its certificates
+expire in practice. A certificate's key exists only in the memory of a node that also has the CA's
+key, so a short lifetime would protect nothing. It would only lock operators out of a machine whose
+clock is wrong.
 """
 
 import hashlib
@@ -35,46 +36,52 @@ ENDS: Final = datetime(2999, 12, 31, tzinfo=UTC)
 
 
 def new_authority(seed: bytes | None = None) -> CertificatePair:
-    """Return a new CA; its name is unique, so that a client can trust several of them.
+    """Return the certificate and the key of a new CA.
 
-    The same `seed` gives the same bytes on every machine.
+    Its name is unique, so that a client can trust several such CAs. The same `seed` gives the same
+    bytes on every machine; without a seed the CA is random.
     """
-    drawn = hashlib.sha512(seed or secrets.token_bytes()).digest()
+    # Of these 64 bytes, 44 make the private key, 4 the suffix of the name, and 16 the serial
+    # number. The key and the serial number must not be 0, hence each `+ 1`.
+    material = hashlib.sha512(seed or secrets.token_bytes()).digest()
     curve = ec.SECP256R1()
-    key = ec.derive_private_key(int.from_bytes(drawn[:44]) % (curve.group_order - 1) + 1, curve)
-    name = _name(f"{CA_NAME} {drawn[44:48].hex()}")
-    serial = int.from_bytes(drawn[48:]) + 1
+    key = ec.derive_private_key(int.from_bytes(material[:44]) % (curve.group_order - 1) + 1, curve)
+    name = _name(f"{CA_NAME} {material[44:48].hex()}")
+    serial = int.from_bytes(material[48:]) + 1
     builder = _builder(name, name, key, is_ca=True).serial_number(serial)
-    # Only OpenSSL 3.2 and later sign deterministically; the wheels of cryptography have it.
-    is_fixed = seed is not None and backend.ecdsa_deterministic_supported()
-    return _in_pem(key, builder.sign(key, hashes.SHA256(), ecdsa_deterministic=is_fixed))
+
+    # Only OpenSSL 3.2 and later sign deterministically; the wheels of `cryptography` have it.
+    is_deterministic = seed is not None and backend.ecdsa_deterministic_supported()
+    return _in_pem(key, builder.sign(key, hashes.SHA256(), ecdsa_deterministic=is_deterministic))
 
 
 def own_authorities(path: Path, content: bytes) -> list[bytes]:
-    """Return the certificates in a file as PEM, if all are from `new_authority`; else none."""
+    """Return the certificates in a file as PEM if `new_authority` made them all; otherwise []."""
     try:
-        found = [each.parsed for each in certificates_in(path, content)]
-        are_own = all(each.subject.rfc4514_string().startswith(f"CN={CA_NAME} ") for each in found)
+        certificates = [ca.parsed for ca in certificates_in(path, content)]
+        all_are_ours = all(
+            ca.subject.rfc4514_string().startswith(f"CN={CA_NAME} ") for ca in certificates
+        )
     except ValueError:
         return []
-    return [each.public_bytes(Encoding.PEM) for each in found if are_own]
+    return [ca.public_bytes(Encoding.PEM) for ca in certificates if all_are_ours]
 
 
 class Issuer:
-    """A CA with its key."""
+    """A CA with its private key, which issues server certificates for this node."""
 
     def __init__(self, path: Path) -> None:
         """Read the file; raise `ValueError` if it cannot sign certificates."""
         self._chain = read_certificates(path)
         self._key = read_key(path)
-        is_usable = isinstance(self._key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey)
-        own = [each for each in self._chain if are_a_pair(each, self._key) and is_authority(each)]
-        if not (own and is_usable):
+        has_usable_key = isinstance(self._key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey)
+        cas_of_key = [ca for ca in self._chain if are_a_pair(ca, self._key) and is_authority(ca)]
+        if not (cas_of_key and has_usable_key):
             raise ValueError(
                 f"{path}: expected a CA certificate with its RSA or ECDSA key; `meshlb make-ca`"
                 " writes such a file"
             )
-        self._own = own[0]
+        self._own = cas_of_key[0]
 
     def issue(self, names: x509.SubjectAlternativeName) -> CertificatePair:
         """Return a new certificate for a server, with its chain and its key."""
@@ -85,9 +92,11 @@ class Issuer:
             .add_extension(names, critical=False)
             .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         )
-        if (ident := extension(self._own, x509.SubjectKeyIdentifier)) is not None:
-            signer = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ident)
-            builder = builder.add_extension(signer, critical=False)
+        if (ca_key_id := extension(self._own, x509.SubjectKeyIdentifier)) is not None:
+            authority_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(
+                ca_key_id
+            )
+            builder = builder.add_extension(authority_key_id, critical=False)
         return _in_pem(key, builder.sign(self._key, hashes.SHA256()), *self._chain)
 
 
@@ -98,7 +107,7 @@ def _name(text: str) -> x509.Name:
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, *, is_ca: bool
 ) -> x509.CertificateBuilder:
-    """Begin a certificate with the extensions that strict clients, such as Python 3.13, demand."""
+    """Return a builder with the extensions that strict clients, such as Python 3.13, demand."""
     usage = x509.KeyUsage(
         digital_signature=not is_ca,
         key_cert_sign=is_ca,
@@ -117,6 +126,7 @@ def _builder(
         .public_key(key.public_key())
         .not_valid_before(BEGINS)
         .not_valid_after(ENDS)
+        # A path length of 0 lets the CA sign only leaf certificates.
         .add_extension(x509.BasicConstraints(is_ca, 0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
@@ -125,6 +135,6 @@ def _builder(
 
 def _in_pem(key: ec.EllipticCurvePrivateKey, *chain: x509.Certificate) -> CertificatePair:
     return CertificatePair(
-        b"".join(each.public_bytes(Encoding.PEM) for each in chain),
+        b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
     )

@@ -25,18 +25,20 @@ from meshlb.config.certificates.tls_policy import restricted, trial_context
 from meshlb.files.memory_files import file_with
 
 PEM_BYTES_MAX: Final = 1 << 20
-"""The largest file of certificates; those of all public authorities take a quarter of it."""
+"""The size limit for a file of certificates; a bundle of all public CAs takes a quarter of it."""
 
 LISTS_BYTES_MAX: Final = 64 << 20
-"""The largest file of revocation lists, with over a million certificates. It loads in seconds."""
+"""The size limit for a CRL file, enough for over a million entries. That loads in seconds."""
 
 CHAIN_MAX: Final = 10
-"""The longest chain of certificates between a server's own and its CA that is followed; two are
-usual."""
+"""The most certificates that are followed from a leaf towards its root; two are usual."""
 
 SITE_KEY_BITS_MAX: Final = 8_192
-"""The longest RSA key of a site, and the longest that Go's clients accept. All other clients wait
-while a handshake is signed, and twice that length takes eight times as long."""
+"""The longest RSA key that a Kubernetes site may have, which is also the limit of Go's clients.
+
+All other clients wait while a handshake is signed, and a key of twice that length takes eight times
+as long.
+"""
 
 _TOO_WEAK: Final = {
     "EE_KEY_TOO_SMALL": "expected a key of at least 2048 bits (RSA) or 224 bits (ECDSA), but the"
@@ -46,7 +48,7 @@ _TOO_WEAK: Final = {
     "CA_MD_TOO_WEAK": "expected signatures with SHA-256 or better, but found SHA-1 or MD5; have the"
     " certificate issued again",
 }
-"""Explanations of OpenSSL's refusals, by their reasons."""
+"""Error messages for certificates that OpenSSL finds too weak, by its reason code."""
 
 MALFORMED: Final = (
     ValueError,
@@ -55,20 +57,21 @@ MALFORMED: Final = (
     x509.DuplicateExtension,
     x509.UnsupportedGeneralNameType,
 )
-"""What `cryptography` raises for a faulty part of a certificate, which it parses on first use."""
+"""The errors that `cryptography` raises for a malformed field, which it parses on first use."""
 
+# The END line is optional, so that a truncated CRL is found too, and then fails to parse.
 _lists_in = re.compile(rb"-----BEGIN X509 CRL-----[^-]*(?:-----END X509 CRL-----)?").findall
 
 Certificates = Sequence[x509.Certificate]
 
 
 def read_certificates(path: Path) -> Certificates:
-    """Return the certificates in a file as a chain: the holder's own first, then its issuers.
+    """Return the certificates in a file as a chain: the leaf first, then its issuers.
 
     Raises:
         ValueError: the file cannot be read, or has no certificate; the message names the path.
     """
-    return _chain([each.parsed for each in certificates_in(path, _read(path))])
+    return _chain([found.parsed for found in certificates_in(path, _read(path))])
 
 
 def read_key(path: Path) -> Any:
@@ -82,7 +85,9 @@ def read_key(path: Path) -> Any:
 
 
 def load_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> Certificates:
-    """Make `context` present the chain in `cert`, and return it; its key is in `key` or `cert`.
+    """Make `context` present the chain in the file `cert`, and return that chain.
+
+    The private key is read from `key`, or from `cert` too if `key` is None.
 
     Raises:
         ValueError: one of the files cannot be read or used; the message names it.
@@ -93,54 +98,61 @@ def load_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> C
 def read_site_certificate(path: Path, context: ssl.SSLContext | None = None) -> Certificates:
     """Load a chain and its key from one untrusted file, such as a Kubernetes Secret.
 
-    Without a `context` the file is only checked. OpenSSL is slow, so that check uses it only for
-    chains that may be too weak. Errors are those of `load_certificate`.
+    Return the chain. Without a `context` the file is only checked. Loading into OpenSSL is slow, so
+    that check does it only for chains that may be too weak.
+
+    Raises:
+        ValueError: the file cannot be read or used; the message names it.
     """
     try:
-        chain, private = _read_pair(path, path)
-        bits = getattr(private.parsed, "key_size", 0)
-        is_usual = all(map(_is_surely_strong, chain))
+        chain, private_key = _read_pair(path, path)
+        key_bits = getattr(private_key.parsed, "key_size", 0)  # EdDSA keys have no `key_size`.
+        is_surely_strong = all(map(_is_surely_strong, chain))
     except (x509.InvalidVersion, UnsupportedAlgorithm, TypeError, KeyError):
         raise ValueError(f"{path}: a certificate is damaged; get a new one") from None
-    if bits > SITE_KEY_BITS_MAX:
+    if key_bits > SITE_KEY_BITS_MAX:
         raise ValueError(
-            f"{path}: expected a key of at most {SITE_KEY_BITS_MAX} bits, but it has {bits}; get a"
-            " certificate for a new key"
+            f"{path}: expected a key of at most {SITE_KEY_BITS_MAX} bits, but it has {key_bits};"
+            " get a certificate for a new key"
         )
-    if context is None and is_usual:
+    if context is None and is_surely_strong:
         return chain
-    return _load(context or trial_context(), path, chain, private)
+    return _load(context or trial_context(), path, chain, private_key)
 
 
 def _is_surely_strong(certificate: x509.Certificate) -> bool:
-    """Return whether a certificate has a usual key and a usual signature."""
+    """Return whether a certificate has a common, strong key and signature; False if in doubt."""
     try:
         key = certificate.public_key()
-        digest = certificate.signature_hash_algorithm
+        signature_hash = certificate.signature_hash_algorithm
     except (ValueError, UnsupportedAlgorithm):
         return False
     if isinstance(key, rsa.RSAPublicKey):
-        is_long = key.key_size >= 2_048
+        has_strong_key = key.key_size >= 2_048
     else:
-        is_long = isinstance(key, ec.EllipticCurvePublicKey) and key.key_size >= 256
-    return is_long and isinstance(digest, hashes.SHA256 | hashes.SHA384 | hashes.SHA512)
+        has_strong_key = isinstance(key, ec.EllipticCurvePublicKey) and key.key_size >= 256
+    return has_strong_key and isinstance(
+        signature_hash, hashes.SHA256 | hashes.SHA384 | hashes.SHA512
+    )
 
 
 def _read_pair(cert: Path, key: Path) -> tuple[Certificates, FoundKey]:
-    private = key_in(key, _read(key), validate=False)
-    found = [each.parsed for each in certificates_in(cert, _read(cert))]
-    chain = _chain(found, private.parsed)
-    if not are_a_pair(chain[0], private.parsed):
+    """Return the chain in the file `cert` and the key in the file `key`, which must match."""
+    private_key = key_in(key, _read(key), validate=False)
+    certificates = [entry.parsed for entry in certificates_in(cert, _read(cert))]
+    chain = _chain(certificates, private_key.parsed)
+    if not are_a_pair(chain[0], private_key.parsed):
         raise ValueError(f"{key}: is not the key of the certificate in {cert}")
-    return chain, private
+    return chain, private_key
 
 
 def _load(
-    context: ssl.SSLContext, cert: Path, chain: Certificates, private: FoundKey
+    context: ssl.SSLContext, cert: Path, chain: Certificates, private_key: FoundKey
 ) -> Certificates:
-    pem = b"".join(each.public_bytes(Encoding.PEM) for each in chain)
+    pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in chain)
     try:
-        with file_with(pem + private.pem) as path:
+        # Python's `ssl` loads chains only from a path, so the PEM goes into a file in memory.
+        with file_with(pem + private_key.pem) as path:
             context.load_cert_chain(path)
     except ssl.SSLError as error:
         raise _refusal(cert, error) from None
@@ -148,30 +160,30 @@ def _load(
 
 
 class Authorities:
-    """The CA certificates of a file, against which peers are verified.
+    """The CA certificates in a file, against which peers are verified, with optional CRLs.
 
     Attributes:
-        certificates: all of them, in the order of the file.
-        digests: the SHA-256 of each of them.
-        names: their subjects in DER, each once.
+        certificates: all certificates, in the order of the file.
+        digests: the SHA-256 fingerprint of each certificate.
+        names: their subjects in DER, without duplicates.
         has_root: whether one of them is self-signed.
     """
 
     def __init__(self, path: Path, *, revoked: Path | None = None) -> None:
-        """Read the file, and the revocation lists in `revoked`.
+        """Read the CAs in the file `path`, and the CRLs in the file `revoked`, if one is given.
 
         Raises:
-            ValueError: it cannot be read, or has no certificate; the message names the path.
+            ValueError: a file cannot be read, or has no certificate or CRL; the message names it.
         """
-        found = certificates_in(path, _read(path))
+        entries = certificates_in(path, _read(path))
         self._path = path
-        self._pem = b"".join(each.pem for each in found)
+        self._pem = b"".join(entry.pem for entry in entries)
         self._lists = b"" if revoked is None else read_revocation_lists(revoked)
-        self.certificates: Certificates = [each.parsed for each in found]
+        self.certificates: Certificates = [entry.parsed for entry in entries]
         self.digests = frozenset(
-            hashlib.sha256(each.public_bytes(Encoding.DER)).digest() for each in self.certificates
+            hashlib.sha256(ca.public_bytes(Encoding.DER)).digest() for ca in self.certificates
         )
-        self.names = [*dict.fromkeys(subject_of(each).public_bytes() for each in self.certificates)]
+        self.names = [*dict.fromkeys(subject_of(ca).public_bytes() for ca in self.certificates)]
         self.has_root = any(map(is_root, self.certificates))
 
     def load(self, context: ssl.SSLContext) -> None:
@@ -185,48 +197,55 @@ class Authorities:
                 context.load_verify_locations(path)
         except ssl.SSLError as error:
             raise _refusal(self._path, error) from None
-        if not self.has_root:  # Otherwise OpenSSL would accept no peer at all.
+
+        if not self.has_root:
+            # Let a chain end at an intermediate CA. Otherwise OpenSSL would accept no peer at all.
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        if self._lists:  # Without a root, `net.tls.verification` checks the CAs of a chain.
-            is_whole = self.has_root
+        if self._lists:
+            # Without a root, OpenSSL checks only the leaf; `net.tls.verification` checks its CAs.
             context.verify_flags |= (
-                ssl.VERIFY_CRL_CHECK_CHAIN if is_whole else ssl.VERIFY_CRL_CHECK_LEAF
+                ssl.VERIFY_CRL_CHECK_CHAIN if self.has_root else ssl.VERIFY_CRL_CHECK_LEAF
             )
 
 
 def read_revocation_lists(path: Path) -> bytes:
-    """Return the revocation lists in a file as PEM, without anything else that it has.
+    """Return the CRLs in a file as PEM, without anything else that the file contains.
 
     Raises:
-        ValueError: the file cannot be read, or has no list; the message names the path.
+        ValueError: the file cannot be read, or has no CRL; the message names the path.
     """
-    return b"".join(each.public_bytes(Encoding.PEM) for each in revocation_lists_in(path))
+    return b"".join(crl.public_bytes(Encoding.PEM) for crl in revocation_lists_in(path))
 
 
 def revocation_lists_in(path: Path) -> list[x509.CertificateRevocationList]:
-    """Return the revocation lists in a file; raises the same as `read_revocation_lists`."""
+    """Return the parsed CRLs in a file, which has any number of them in PEM, or one in DER.
+
+    Raises:
+        ValueError: the file cannot be read, or has no CRL or a damaged one; the message names it.
+    """
     content = _read(path, LISTS_BYTES_MAX)
     try:
-        lists = [x509.load_pem_x509_crl(each) for each in _lists_in(content)]
-        lists = lists or [x509.load_der_x509_crl(content)]
+        crls = [x509.load_pem_x509_crl(pem) for pem in _lists_in(content)]
+        crls = crls or [x509.load_der_x509_crl(content)]
     except (ValueError, x509.InvalidVersion):
         raise ValueError(
             f"{path}: expected revocation lists in PEM or DER, but found something else; get the"
             " current list from the CA"
         ) from None
-    return lists
+    return crls
 
 
 def intact_lists_in(content: bytes) -> list[x509.CertificateRevocationList]:
     """Return the revocation lists in `content`, and skip those that are damaged."""
-    lists = []
-    for each in _lists_in(content) or [content]:
-        load = x509.load_pem_x509_crl if each.startswith(b"-") else x509.load_der_x509_crl
+    crls = []
+    # Content without PEM blocks is tried as one CRL in DER.
+    for encoded in _lists_in(content) or [content]:
+        load = x509.load_pem_x509_crl if encoded.startswith(b"-") else x509.load_der_x509_crl
         try:
-            lists.append(load(each))
+            crls.append(load(encoded))
         except (ValueError, x509.InvalidVersion):
             continue
-    return lists
+    return crls
 
 
 def trusting(ca_file: Path | None) -> ssl.SSLContext:
@@ -245,12 +264,16 @@ def trusting(ca_file: Path | None) -> ssl.SSLContext:
 
 
 def _refusal(path: Path, error: ssl.SSLError) -> ValueError:
+    """Return the error to raise, with advice, after OpenSSL has refused the file at `path`."""
     reason = getattr(error, "reason", None) or "DAMAGED"
-    unknown = f"OpenSSL cannot use it ({reason.lower().replace('_', ' ')}); get a new certificate"
-    return ValueError(f"{path}: {_TOO_WEAK.get(reason, unknown)}")
+    generic_message = (
+        f"OpenSSL cannot use it ({reason.lower().replace('_', ' ')}); get a new certificate"
+    )
+    return ValueError(f"{path}: {_TOO_WEAK.get(reason, generic_message)}")
 
 
 def _read(path: Path, bytes_max: int = PEM_BYTES_MAX) -> bytes:
+    """Return a file's content; raise `ValueError` if it is unreadable or above `bytes_max`."""
     try:
         with path.open("rb") as file:
             content = file.read(bytes_max + 1)
@@ -264,26 +287,31 @@ def _read(path: Path, bytes_max: int = PEM_BYTES_MAX) -> bytes:
 # Chains ------------------------------------------------------------------------------------
 
 
-def _chain(found: Certificates, key: Any = None) -> Certificates:
-    """Sort `found` into a chain: the leaf (which matches `key`), its issuers, then the rest."""
-    rest = list(dict.fromkeys(found))
-    issuers = {issuer_of(each) for each in rest if not is_root(each)}
+def _chain(certificates: Certificates, key: Any = None) -> Certificates:
+    """Sort certificates into a chain: the leaf, its issuers in order, and then all others.
 
-    def rank(certificate: x509.Certificate) -> tuple[bool, ...]:
+    Duplicates are dropped. If a private `key` is given, the leaf is the certificate that matches
+    it.
+    """
+    remaining = list(dict.fromkeys(certificates))
+    issuers = {issuer_of(certificate) for certificate in remaining if not is_root(certificate)}
+
+    def leaf_rank(certificate: x509.Certificate) -> tuple[bool, ...]:
+        """Rank lowest a certificate that matches `key`, is not a CA, and has issued no other."""
         has_another_key = key is not None and not are_a_pair(certificate, key)
         return has_another_key, is_authority(certificate), subject_of(certificate) in issuers
 
     chain: list[x509.Certificate] = []
-    following: x509.Certificate | None = min(rest, key=rank)
-    while following is not None and len(chain) < CHAIN_MAX:
-        chain.append(following)
-        rest.remove(following)
-        following = next((each for each in rest if subject_of(each) == issuer_of(chain[-1])), None)
-    return chain + rest
+    next_link: x509.Certificate | None = min(remaining, key=leaf_rank)
+    while next_link is not None and len(chain) < CHAIN_MAX:
+        chain.append(next_link)
+        remaining.remove(next_link)
+        next_link = next((ca for ca in remaining if subject_of(ca) == issuer_of(chain[-1])), None)
+    return chain + remaining
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    """Return whether `issuer` has signed `certificate`; by name alone for a rare algorithm."""
+    """Return whether `issuer` has signed `certificate`; for a rare algorithm, only names count."""
     if issuer_of(certificate) != subject_of(issuer):
         return False
     try:
@@ -291,7 +319,7 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     except InvalidSignature:
         return False
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        pass
+        pass  # The signature cannot be verified here, so the matching name has to do.
     return True
 
 
@@ -301,7 +329,7 @@ def leads_to(chain: Certificates, authorities: Certificates) -> bool:
     for _ in range(CHAIN_MAX):
         if any(is_issued_by(current, authority) for authority in authorities):
             return True
-        issuers = [each for each in chain[1:] if each != current and is_issued_by(current, each)]
+        issuers = [ca for ca in chain[1:] if ca != current and is_issued_by(current, ca)]
         if not issuers:
             return False
         current = issuers[0]
@@ -309,26 +337,27 @@ def leads_to(chain: Certificates, authorities: Certificates) -> bool:
 
 
 def usable_until(chain: Certificates) -> datetime:
-    """Return when the leaf or its issuing intermediate expires, whichever comes first.
+    """Return when the leaf or the intermediate that issued it expires, whichever comes first.
 
-    Higher CAs do not matter: clients skip an expired cross-signature if they have a root.
+    If the chain has several certificates for that intermediate, the latest expiry counts. Higher
+    CAs do not matter: clients skip an expired cross-signed certificate if they have a root.
     """
-    own, *others = chain
-    issuers = [each for each in others if subject_of(each) == issuer_of(own) and not is_root(each)]
-    ends = own.not_valid_after_utc
-    return min(ends, max((each.not_valid_after_utc for each in issuers), default=ends))
+    leaf, *cas = chain
+    issuers = [ca for ca in cas if subject_of(ca) == issuer_of(leaf) and not is_root(ca)]
+    leaf_expiry = leaf.not_valid_after_utc
+    return min(leaf_expiry, max((ca.not_valid_after_utc for ca in issuers), default=leaf_expiry))
 
 
 # Single certificates -----------------------------------------------------------------------
 
 
 def subject_of(certificate: x509.Certificate) -> x509.Name:
-    """Return the name of the holder; an empty one if it is malformed."""
+    """Return the certificate's subject; an empty name if it is malformed."""
     return _name(certificate, "subject")
 
 
 def issuer_of(certificate: x509.Certificate) -> x509.Name:
-    """Return the name of the issuer; an empty one if it is malformed."""
+    """Return the certificate's issuer; an empty name if it is malformed."""
     return _name(certificate, "issuer")
 
 
@@ -346,7 +375,7 @@ def is_root(certificate: x509.Certificate) -> bool:
 
 
 def is_authority(certificate: x509.Certificate) -> bool:
-    """Return whether a certificate may issue others."""
+    """Return whether a certificate belongs to a CA, according to its basic constraints."""
     constraints = extension(certificate, x509.BasicConstraints)
     return constraints is not None and bool(constraints.ca)
 
@@ -373,7 +402,10 @@ def key_type_of(certificate: x509.Certificate) -> str:
 
 
 def are_a_pair(certificate: x509.Certificate, key: Any) -> bool:
-    """Return whether `key` is the private key of `certificate`."""
+    """Return whether `key` is the private key of `certificate`.
+
+    It compares their public keys, so `key` may also be another certificate.
+    """
     try:
         return _public(certificate) == _public(key)
     except (ValueError, UnsupportedAlgorithm):
@@ -395,21 +427,22 @@ def served_names(certificate: x509.Certificate) -> list[str]:
 
 def common_names(certificate: x509.Certificate) -> list[str]:
     """Return the common names (CN), which some clients accept if there are no alternative names."""
-    found = subject_of(certificate).get_attributes_for_oid(NameOID.COMMON_NAME)
-    return [str(each.value) for each in found]
+    attributes = subject_of(certificate).get_attributes_for_oid(NameOID.COMMON_NAME)
+    return [str(attribute.value) for attribute in attributes]
 
 
 def names_in(content: bytes) -> frozenset[str]:
-    """Return the names that the certificate in a file is valid for; none if there is none."""
+    """Return the names and addresses in the leaf certificate of `content`; empty without one."""
     try:
-        found = certificates_in(Path(), content)
+        entries = certificates_in(Path(), content)
     except ValueError:
         return frozenset()
-    return frozenset(served_names(_chain([each.parsed for each in found])[0]))
+    return frozenset(served_names(_chain([entry.parsed for entry in entries])[0]))
 
 
-def _public(holder: Any) -> bytes:
-    encoded: bytes = holder.public_key().public_bytes(
+def _public(certificate_or_key: Any) -> bytes:
+    """Return the public key of a certificate or of a private key, in DER."""
+    encoded: bytes = certificate_or_key.public_key().public_bytes(
         Encoding.DER, PublicFormat.SubjectPublicKeyInfo
     )
     return encoded
@@ -418,7 +451,7 @@ def _public(holder: Any) -> bytes:
 def extension(
     certificate: x509.Certificate | x509.CertificateRevocationList, kind: type[Any]
 ) -> Any:
-    """Return the extension of this kind, or None if the certificate or list has none."""
+    """Return the value of a certificate's or CRL's extension; None if missing or malformed."""
     try:
         return certificate.extensions.get_extension_for_class(kind).value
     except (x509.ExtensionNotFound, *MALFORMED):

@@ -1,8 +1,8 @@
-"""The register of all files with something that expires: certificates, CAs, lists and tokens.
+"""Finds all files of a configuration that can expire: certificates, CAs, CRLs and tokens.
 
-It finds them in every table of the settings by the names of their options, so a new table is
-covered at once. A test fails for a file option whose name is not listed here, and for a module that
-loads certificates in another way.
+The warnings about expiry are made from these files. They are recognised in every table of the
+settings by the names of their options, so a new table is covered automatically. A test fails if a
+file option's name is not listed here, or if a module loads certificates in another way.
 """
 
 import os
@@ -17,8 +17,10 @@ from meshlb.config.certificates.trust import TrustFact
 from meshlb.config.schema import Settings, Table
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+"""The directory in which Kubernetes gives a pod its API token and the API server's CA."""
 
 Fact = Lifetime | TrustFact
+"""A validity period or a defect that was read from a file; warnings are made from it."""
 
 
 class Content(Enum):
@@ -39,28 +41,32 @@ CONTENTS: Final[Mapping[str, Content | None]] = {
     "token_file": Content.TOKEN,
     "parent_credentials_file": Content.TOKEN,
     "credentials_file": Content.TOKEN,
+    # In the following groups, `fromkeys` without a second argument maps each option to None.
     **dict.fromkeys(("account_key_file", "key", "password_file", "secrets_file", "users_file")),
     **dict.fromkeys(("dns_command", "key_file")),
     **dict.fromkeys(("authorization_file", "url_file"), Content.TOKEN),
     **dict.fromkeys(("access_log", "data_dir", "directory", "files", "own_file")),
 }
-"""What the file of each option holds; None if it has no dates, or another option covers them."""
+"""What each file option's file holds; None if it has no dates, or another option covers them."""
 
 _EXPIRING: Final = {option: content for option, content in CONTENTS.items() if content}
 _OF_TRACING: Final = {"CERTIFICATE": Content.AUTHORITIES, "CLIENT_CERTIFICATE": Content.CHAIN}
+"""What the files in the variables `OTEL_EXPORTER_OTLP_*` hold, by the end of the name."""
 
 
 class ExpiringFile(NamedTuple):
-    """A file with something that may expire; `crl` has the revocation lists of its CAs."""
+    """A file with something that may expire. For a file of CAs, `crl` is their CRL file, if any."""
 
     content: Content
     path: Path
     crl: Path | None = None
 
     def read(self) -> list[Fact]:
-        """Return its dates and faults; none if it cannot be read."""
+        """Return the dates and defects in the file; an empty list if it cannot be read."""
         if self.content is Content.TOKEN:
+            # Kubernetes renews the token of a service account regularly.
             return [*tokens_in_file(self.path, is_renewed=self.path.parent == SERVICE_ACCOUNT)]
+
         from meshlb.config.certificates import trust_reading  # Many nodes never need it.
 
         if self.content is Content.CHAIN:
@@ -69,7 +75,7 @@ class ExpiringFile(NamedTuple):
 
 
 def files_in(table: Table) -> Iterator[ExpiringFile]:
-    """Yield the files that `table` and all tables within it name."""
+    """Yield the expiring files that `table` and all tables within it name, except in `[admin]`."""
     options = vars(table)
     for option, value in options.items():
         if not value:
@@ -77,43 +83,52 @@ def files_in(table: Table) -> Iterator[ExpiringFile]:
         if (content := _EXPIRING.get(option)) and isinstance(value, Path):
             if content is not Content.AUTHORITIES:
                 yield ExpiringFile(content, value)
-            elif options.get("verify", True):
+            elif options.get("verify", True):  # With `verify = false`, a pool's CAs do not matter.
                 yield ExpiringFile(content, value, options.get("client_crl"))
-        elif option != "admin":  # The node only compares that token, and ignores its date.
-            many = value.values() if isinstance(value, Mapping) else (value,)
-            for each in value if isinstance(value, tuple) else many:
-                if isinstance(each, Table):
-                    yield from files_in(each)
+        elif option != "admin":  # The node only compares admin tokens, and ignores their dates.
+            # The value may be a table, a list of tables, or a mapping of tables by name.
+            items = value.values() if isinstance(value, Mapping) else (value,)
+            for item in value if isinstance(value, tuple) else items:
+                if isinstance(item, Table):
+                    yield from files_in(item)
 
 
 def files_of(settings: Settings) -> list[ExpiringFile]:
-    """Return all files that a node with `settings` loads, including those of its environment."""
-    found = list(files_in(settings))
-    if settings.admin.tls is not None:
-        found += files_in(settings.admin.tls)
+    """Return all expiring files that a node loads, including those that its environment names."""
+    files = list(files_in(settings))
+    if settings.admin.tls is not None:  # The search above has skipped `[admin]`.
+        files += files_in(settings.admin.tls)
     if (cluster := settings.cluster) is not None and cluster.tls is not None:
-        found.append(ExpiringFile(Content.AUTHORITIES, cluster.tls.cert))  # Members need them all.
+        # Other members need every CA in this node's chain, so watch the chain as a CA file too.
+        files.append(ExpiringFile(Content.AUTHORITIES, cluster.tls.cert))
+
+    # By default, a node in a pod uses the files of its service account.
     if (kubernetes := settings.kubernetes) is not None:
         if kubernetes.token_file is None:
-            found.append(ExpiringFile(Content.TOKEN, SERVICE_ACCOUNT / "token"))
+            files.append(ExpiringFile(Content.TOKEN, SERVICE_ACCOUNT / "token"))
         if kubernetes.ca_file is None and not kubernetes.api:
-            found.append(ExpiringFile(Content.AUTHORITIES, SERVICE_ACCOUNT / "ca.crt"))
-    for name, content in _OF_TRACING.items():
-        found += [ExpiringFile(content, Path(path)) for _, path in _of_tracing(settings, name)]
-    return list(dict.fromkeys(found))
+            files.append(ExpiringFile(Content.AUTHORITIES, SERVICE_ACCOUNT / "ca.crt"))
+
+    for suffix, content in _OF_TRACING.items():
+        files += [ExpiringFile(content, Path(path)) for _, path in _of_tracing(settings, suffix)]
+    return list(dict.fromkeys(files))
 
 
 def read_facts(settings: Settings, files: Iterable[ExpiringFile]) -> list[Fact]:
-    """Read `files`, and the tokens in environment variables."""
-    found = [fact for file in files for fact in file.read()]
+    """Return the dates and defects in `files`, and those of the tokens in the OTLP headers."""
+    facts = [fact for file in files for fact in file.read()]
     for variable, text in _of_tracing(settings, "HEADERS"):
-        found += tokens_in(text, Path(variable))
-    return found
+        facts += tokens_in(text, Path(variable))
+    return facts
 
 
 def _of_tracing(settings: Settings, name: str) -> Iterator[tuple[str, str]]:
-    """Yield the name and the value of the variable that the exporter of traces uses, if any."""
-    if any(each.tracing is not None for each in settings.listeners):
+    """Yield the name and value of the OTLP environment variable with the given suffix.
+
+    The variable for traces takes precedence over the general one. Nothing is yielded if neither is
+    set, or if no listener exports traces.
+    """
+    if any(listener.tracing is not None for listener in settings.listeners):
         for variable in (f"OTEL_EXPORTER_OTLP_TRACES_{name}", f"OTEL_EXPORTER_OTLP_{name}"):
             if value := os.environ.get(variable):
                 yield variable, value

@@ -1,11 +1,12 @@
-"""Decides which replaced certificates, CAs and revocation lists a node may use without a reload.
+"""Decides which replaced certificates, CAs and CRLs a node may use without a reload.
 
-Suppose a renewal tool has written a new certificate, but not yet its key. No operator has said that
-the files are complete, so the rules are stricter than for a reload: each new file is also compared
-with the one in use. The caller passes in the contents and the time.
+This is for `node.watch_certificates`. Suppose a renewal tool has written a new certificate, but not
+yet its key. No operator has said that the files are complete, so the rules are stricter than for a
+reload: each new file is also compared with the one in use. The caller passes in the new contents
+and the time.
 
-A certificate that becomes valid later is used within 40 s of that. If a file of revocation lists is
-held back, new revocations by its other CAs apply all the same.
+A certificate that is not valid yet is used within 40 s of becoming valid. If a CRL file is refused
+because of one CA's list, new revocations by its other CAs still apply.
 """
 
 import re
@@ -33,18 +34,23 @@ from meshlb.files.memory_files import file_with
 
 _IF_INTENDED = "if that is intended, run `meshlb reload`"
 
+# Matches a BEGIN line of PEM that breaks off, such as `-----BEGIN CERT`.
 _is_cut_marker = re.compile(rb"-{1,5}|-----B[A-Z0-9 #]*-{0,4}").fullmatch
 
 _Check = tuple[tuple[Path, ...], Callable[[], object]]
-"""Files, and a function that raises `ValueError` if their replacements have to be refused."""
+"""The files that a check covers, and its function, which raises `ValueError` to refuse them."""
 
 
 class Replacements:
-    """The new contents of some files, which `judge` sorts out.
+    """The new contents of replaced files, which `judge` divides into accepted and refused ones.
+
+    In these methods, reading a path from the settings gives the content that is in use, which the
+    node keeps in memory (see `kept_files`). `_new` returns a path that reads the replacement.
 
     Attributes:
-        accepted: the contents that have not been refused, and the usable part of refused lists.
-        refused: why each of the other files cannot be used as it is.
+        accepted: the new contents that have not been refused, by path. For a refused CRL file, it
+            may have the part that is usable.
+        refused: the reason for each file that cannot be used as it is.
         former_roots: the names of root CAs that may have been removed, now or earlier.
     """
 
@@ -56,7 +62,10 @@ class Replacements:
         now: datetime,
         former_roots: Collection[str] = (),
     ) -> None:
-        """Take the new `contents`. The `renamed` files arrived atomically, so they are complete."""
+        """Start with all new `contents` accepted.
+
+        `renamed` are the files that were replaced by an atomic rename, and so are not half-written.
+        """
         self.accepted = dict(contents)
         self.refused: dict[Path, str] = {}
         self.former_roots = set(former_roots)
@@ -67,32 +76,45 @@ class Replacements:
     def judge(self, settings: Settings) -> None:
         """Move unusable files from `accepted` to `refused`; `settings` has the contents in use."""
         checks = list(self._checks(settings))
-        count = 0
-        while count != len(self.accepted):  # Tables may share a file that one of them refuses.
-            count = len(self.accepted)
+
+        # Tables may share a file. Refusing it for one table can make another table's check fail,
+        # so repeat until nothing more is refused.
+        accepted_count = 0
+        while accepted_count != len(self.accepted):
+            accepted_count = len(self.accepted)
             for files, check in checks:
-                if (changed := self.accepted.keys() & files) and (fault := _fault_of(check)):
+                changed = self.accepted.keys() & files
+                if changed and (fault := _fault_of(check)):
                     for path in changed:
                         del self.accepted[path]
                         self.refused[path] = fault
-        if len(self.refused) > 1:  # A good file may have been refused along with a bad one.
-            for group in dict.fromkeys(frozenset(self.refused.keys() & it) for it, _ in checks):
+
+        # A good file may have been refused along with a bad one, so try the refused files of each
+        # check again without the others.
+        if len(self.refused) > 1:
+            groups = (frozenset(self.refused.keys() & covered) for covered, _ in checks)
+            for group in dict.fromkeys(groups):
                 self._try_alone(self.refused.keys() & group, checks)
+
         for table in tables_of(settings):
             if (crl := getattr(table, "client_crl", None)) and crl in self.refused:
+                # Errors are ignored here; the file has already been refused with a reason.
                 _fault_of(partial(self._take_revocations, crl, checks))
 
     def _take_revocations(self, crl: Path, checks: list[_Check]) -> None:
-        """From a refused CRL file, accept each CA's lists if they are valid and add revocations."""
+        """From a refused CRL file, accept each CA's CRLs if they are valid and add revocations."""
         offered = loading.intact_lists_in(self._contents[crl])
-        for issuer in dict.fromkeys(each.issuer for each in offered):
+        for issuer in dict.fromkeys(entry.issuer for entry in offered):
             in_use = loading.revocation_lists_in(self._new(crl))
-            new = [each for each in offered if each.issuer == issuer]
-            if _serials(new) <= _serials([each for each in in_use if each.issuer == issuer]):
-                continue
-            lists = [each for each in in_use if each.issuer != issuer] + new
+            new = [entry for entry in offered if entry.issuer == issuer]
+            if _serials(new) <= _serials([entry for entry in in_use if entry.issuer == issuer]):
+                continue  # This CA has revoked nothing new.
+
+            # Swap in this CA's CRLs, and undo that if a check fails.
+            merged = [entry for entry in in_use if entry.issuer != issuer] + new
             before = dict(self.accepted)
-            self.accepted[Path(str(crl))] = b"".join(it.public_bytes(Encoding.PEM) for it in lists)
+            merged_pem = b"".join(entry.public_bytes(Encoding.PEM) for entry in merged)
+            self.accepted[Path(str(crl))] = merged_pem
             if any(_fault_of(check) for files, check in checks if crl in files):
                 self.accepted = before
 
@@ -101,14 +123,20 @@ class Replacements:
         self.accepted |= {path: self._contents[path] for path in group}
         is_bad = any(_fault_of(check) for files, check in checks if group.intersection(files))
         for path in group:
-            del (self.accepted if is_bad else self.refused)[path]
+            if is_bad:
+                del self.accepted[path]
+            else:
+                del self.refused[path]
 
     def _checks(self, settings: Settings) -> Iterator[_Check]:
+        """Yield all checks for the replaced files and for the TLS files in `settings`."""
         for path in sorted(self.accepted):
             yield (path,), partial(self._check_end, path)
+
         for table in tables_of(settings):
             files = {name: path for name, path in vars(table).items() if isinstance(path, Path)}
             if (cert := files.get("cert")) and (key := files.get("key")):
+                # A pool's certificate is a client certificate, for its backends.
                 serves = not isinstance(table, PoolTlsSettings)
                 yield (cert, key), partial(self._check_pair, cert, key, serves=serves)
             if ca := files.get("ca") or files.get("client_ca"):
@@ -117,10 +145,12 @@ class Replacements:
                     yield (ca, crl), partial(self._check_lists, ca, crl)
             if issuer := files.get("issuer_file"):
                 yield (issuer,), partial(self._check_issuer, issuer)
+
         if settings.cluster is not None and (tls := settings.cluster.tls) is not None:
             yield (tls.cert, tls.key, tls.ca), partial(self._check_member, vars(tls), settings)
 
     def _new(self, path: Path) -> Path:
+        """Return a path that reads the new content of `path` if it is accepted, or else the old."""
         return kept_path(path, self.accepted[path]) if path in self.accepted else path
 
     def _check_end(self, path: Path) -> None:
@@ -130,46 +160,63 @@ class Replacements:
             raise ValueError("the file is cut short; copy it again")
 
     def _check_pair(self, cert: Path, key: Path, *, serves: bool) -> None:
+        """Refuse a new certificate and key that are unusable, or worse than those in use.
+
+        `serves` says whether it is a server's certificate, whose key usage and names matter too.
+        """
         trial = trial_context()
-        loading.read_key(self._new(key))
-        new = loading.load_certificate(trial, self._new(cert), self._new(key))
-        old = loading.read_certificates(cert)
-        # If neither is valid, nothing is lost, and this machine's clock may be wrong.
-        if (fault := self._date_fault(cert, new)) and not self._date_fault(cert, old):
+        loading.read_key(self._new(key))  # This validates the key, which the next line does not.
+        new_chain = loading.load_certificate(trial, self._new(cert), self._new(key))
+        old_chain = loading.read_certificates(cert)
+        # If neither chain is valid now, nothing is lost, and this machine's clock may be wrong.
+        if (fault := self._date_fault(cert, new_chain)) and not self._date_fault(cert, old_chain):
             raise ValueError(fault)
-        before = _intermediates(old)
-        after = _intermediates(new)
-        may_be_cut = cert not in self._renamed and len(after) < len(before)
-        if may_be_cut or issuer_of(new[0]) in before - after:
+
+        old_intermediates = _intermediates(old_chain)
+        new_intermediates = _intermediates(new_chain)
+        # A file that was overwritten in place may not have been written to its end yet.
+        is_shorter = len(new_intermediates) < len(old_intermediates)
+        may_be_truncated = cert not in self._renamed and is_shorter
+        dropped = old_intermediates - new_intermediates
+        if may_be_truncated or issuer_of(new_chain[0]) in dropped:
             raise ValueError(f"{cert}: the chain lacks an intermediate certificate; {_IF_INTENDED}")
-        if serves and loading.is_for_servers(old[0]) and not loading.is_for_servers(new[0]):
+
+        old_leaf = old_chain[0]
+        new_leaf = new_chain[0]
+        if serves and loading.is_for_servers(old_leaf) and not loading.is_for_servers(new_leaf):
             raise ValueError(f"{cert}: lacks the extended key usage serverAuth; reissue it")
-        # A self-signed certificate is often a placeholder with any name.
-        if serves and not loading.is_root(old[0]) and _loses_all_names(old[0], new[0]):
+        # A self-signed certificate is often a placeholder, so its names need not be kept.
+        if serves and not loading.is_root(old_leaf) and _loses_all_names(old_leaf, new_leaf):
             raise ValueError(
                 f"{cert}: has none of the names of the certificate in use; {_IF_INTENDED}"
             )
 
     def _date_fault(self, path: Path, chain: Certificates) -> str | None:
-        begins = chain[0].not_valid_before_utc
-        ends = loading.usable_until(chain)
-        return Lifetime(path, begins, ends).fault(self._now)
+        """Return why `chain` is not valid at the current time, or None if it is."""
+        not_before = chain[0].not_valid_before_utc
+        not_after = loading.usable_until(chain)
+        return Lifetime(path, not_before, not_after).fault(self._now)
 
     def _valid(self, ca: Path) -> Certificates:
-        return [each for each in Authorities(ca).certificates if not self._date_fault(ca, [each])]
+        """Return the certificates in the CA file `ca` that are valid at the current time."""
+        return [cert for cert in Authorities(ca).certificates if not self._date_fault(ca, [cert])]
 
     def _check_authorities(self, ca: Path) -> None:
         """Refuse a bundle that may have lost a CA by accident: a truncated one can look valid."""
         Authorities(self._new(ca)).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        old = self._valid(ca)
-        new = self._valid(self._new(ca))
-        roots = (each for each in old if loading.is_root(each) and each not in new)
-        self.former_roots.update(subject_of(each).rfc4514_string() for each in roots)
-        if any(map(_may_issue, old)) and not any(map(_may_issue, new)):
+        old_cas = self._valid(ca)
+        new_cas = self._valid(self._new(ca))
+        removed_roots = (cert for cert in old_cas if loading.is_root(cert) and cert not in new_cas)
+        self.former_roots.update(subject_of(cert).rfc4514_string() for cert in removed_roots)
+        if any(map(_may_issue, old_cas)) and not any(map(_may_issue, new_cas)):
             raise ValueError(f"{ca}: has no CA certificate that is valid now; {_IF_INTENDED}")
-        for lost in () if ca in self._renamed else [each for each in old if each not in new]:
-            renewals = (each for each in new if subject_of(each) == subject_of(lost))
-            if not any(loading.are_a_pair(each, lost) for each in renewals):
+
+        if ca in self._renamed:
+            return  # The file is complete, so any missing CA was removed on purpose.
+        for lost in [cert for cert in old_cas if cert not in new_cas]:
+            # A CA is not lost if it was renewed with the same name and the same public key.
+            renewals = (cert for cert in new_cas if subject_of(cert) == subject_of(lost))
+            if not any(loading.are_a_pair(cert, lost) for cert in renewals):
                 raise ValueError(
                     f"{ca}: lacks the CA {subject_of(lost).rfc4514_string()}, and may be"
                     " half-written; to remove a CA, replace the file by a rename, or run"
@@ -177,33 +224,49 @@ class Replacements:
                 )
 
     def _check_lists(self, ca: Path, crl: Path) -> None:
+        """Refuse files that leave a CA without a valid CRL, or replace a CRL with an older one."""
         new_ca = self._new(ca)
         new_crl = self._new(crl)
         Authorities(new_ca, revoked=new_crl).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-        before = self._covered(ca, crl)
-        after = self._covered(new_ca, new_crl)
-        staying = self._valid(new_ca)
-        names = {subject_of(each).rfc4514_string() for each in staying}
-        if set(self._valid(ca)) <= set(staying):
-            lacking = {name for name in before if after.count(name) < before.count(name)}
-            lacking -= self.former_roots - names
-        else:  # The lists of a CA and of its intermediates may go with it.
-            needed = names if names.isdisjoint(after) else names.intersection(before)
-            lacking = needed.difference(after)
+
+        # A CA's name appears in these lists once for each of its keys and CRL scopes.
+        covered_before = self._covered(ca, crl)
+        covered_after = self._covered(new_ca, new_crl)
+        new_cas = self._valid(new_ca)
+        ca_names = {subject_of(cert).rfc4514_string() for cert in new_cas}
+        keeps_all_cas = set(self._valid(ca)) <= set(new_cas)
+        if keeps_all_cas:
+            lacking = {
+                name
+                for name in covered_before
+                if covered_after.count(name) < covered_before.count(name)
+            }
+            # A root that was removed earlier needs no CRL any more.
+            lacking -= self.former_roots - ca_names
+        else:
+            # A CA is being removed, and its CRLs and those of its intermediates may go with it.
+            # The remaining CAs must keep theirs, and at least one of them needs a CRL.
+            if ca_names.isdisjoint(covered_after):
+                needed = ca_names
+            else:
+                needed = ca_names.intersection(covered_before)
+            lacking = needed.difference(covered_after)
         if lacking:
             raise ValueError(
                 f"{crl}: lacks a valid revocation list of the CA {min(lacking)}, whose clients"
                 f" would be refused; put its current list into the file, or {_IF_INTENDED}"
             )
-        in_use = _latest_lists(crl)
+
+        issued_in_use = _latest_lists(crl)
         for name, issued in _latest_lists(new_crl).items():
-            if issued < in_use.get(name, issued) <= self._now:
+            # An older CRL is acceptable if the one in use is dated in the future.
+            if issued < issued_in_use.get(name, issued) <= self._now:
                 raise ValueError(
                     f"{crl}: the list of the CA {name} is older than the one in use; {_IF_INTENDED}"
                 )
 
     def _covered(self, ca: Path, crl: Path) -> list[str]:
-        """Return the name of a CA for each of its keys and scopes that has a valid list."""
+        """Return the name of each CA with a valid CRL, once for each of its keys and CRL scopes."""
         return [
             fact.authority
             for fact in read_trust(ca, crl)
@@ -212,26 +275,30 @@ class Replacements:
         ]
 
     def _check_issuer(self, issuer: Path) -> None:
+        """Refuse a new `issuer_file` that cannot sign, or is worse than the one in use."""
         Issuer(self._new(issuer))
         self._check_pair(issuer, issuer, serves=False)
 
     def _check_member(self, options: Mapping[str, object], settings: Settings) -> None:
         """Check `cluster.tls` as a reload does, which needs files that can be opened by name."""
-        with ExitStack() as files:
-            copies = {
-                name: str(files.enter_context(file_with(self._new(path).read_bytes())))
+        with ExitStack() as stack:
+            temporary_paths = {
+                name: str(stack.enter_context(file_with(self._new(path).read_bytes())))
                 for name, path in options.items()
                 if isinstance(path, Path)
             }
-            document = {"cluster": {"tls": {**options, **copies}}}
+            document = {"cluster": {"tls": {**options, **temporary_paths}}}
             fault = next(tls_faults.faults(document, Path(), node_name=settings.node.name), "")
-        for name in sorted(copies, key=lambda name: -len(copies[name])):
-            fault = fault.replace(copies[name], str(options[name]))
+
+        # Name the real files in the error. Go longest first, as one path may be another's prefix.
+        for name in sorted(temporary_paths, key=lambda name: -len(temporary_paths[name])):
+            fault = fault.replace(temporary_paths[name], str(options[name]))
         if fault:
             raise ValueError(fault)
 
 
 def _fault_of(check: Callable[[], object]) -> str:
+    """Run `check`, and return its error message; empty if it passes."""
     try:
         check()
     except (OSError, ValueError) as error:
@@ -246,22 +313,28 @@ def _may_issue(certificate: x509.Certificate) -> bool:
 
 
 def _intermediates(chain: Certificates) -> set[x509.Name]:
-    return {subject_of(each) for each in chain[1:] if not loading.is_root(each)}
+    """Return the subjects of the intermediate CAs in a chain."""
+    return {subject_of(ca) for ca in chain[1:] if not loading.is_root(ca)}
 
 
 def _loses_all_names(old: x509.Certificate, new: x509.Certificate) -> bool:
+    """Return whether `old` has names, and `new` shares none of them, not even by a wildcard."""
+
     def with_wildcards(names: set[str]) -> set[str]:
         return names | {f"*.{name.partition('.')[2]}" for name in names}
 
-    before, after = (set(map(str.lower, loading.served_names(each))) for each in (old, new))
-    return bool(before) and not (with_wildcards(before) & after or before & with_wildcards(after))
+    old_names = set(map(str.lower, loading.served_names(old)))
+    new_names = set(map(str.lower, loading.served_names(new)))
+    return bool(old_names) and not (
+        with_wildcards(old_names) & new_names or old_names & with_wildcards(new_names)
+    )
 
 
-def _serials(lists: list[x509.CertificateRevocationList]) -> set[int]:
-    return {revoked.serial_number for each in lists for revoked in each}
+def _serials(crls: list[x509.CertificateRevocationList]) -> set[int]:
+    return {revoked.serial_number for crl in crls for revoked in crl}
 
 
 def _latest_lists(crl: Path) -> dict[str, datetime]:
-    """Return when the latest list of each CA was issued."""
-    lists = sorted(loading.revocation_lists_in(crl), key=lambda each: each.last_update_utc)
-    return {each.issuer.rfc4514_string(): each.last_update_utc for each in lists}
+    """Return when the latest CRL of each CA in the file was issued, by the CA's name."""
+    oldest_first = sorted(loading.revocation_lists_in(crl), key=lambda entry: entry.last_update_utc)
+    return {entry.issuer.rfc4514_string(): entry.last_update_utc for entry in oldest_first}

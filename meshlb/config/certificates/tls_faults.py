@@ -1,7 +1,13 @@
-"""The faults of all tables about TLS: `tls` of the cluster, of listeners and of pools, and `sni`.
+"""Finds the configuration errors (faults) in all TLS tables, for `meshlb check` and for a node.
 
-Examples are a `key` that does not match its `cert`, and `client_crl` without `client_ca`. The named
-files are read as a node would read them; no message shows a key. `advice` warns about expiry.
+It covers `tls` of the cluster, of listeners, of pools and of the admin and Redis ports, and the
+`sni` rules. Examples are a `key` that does not match its `cert`, and `client_crl` without
+`client_ca`. The named files are read as a node would read them; no message shows a key. Expiry is
+left to the warnings in `config.advice`.
+
+The checks work on the parsed TOML, whose values may have any type. They skip values of the wrong
+type, which the schema reports. An option path, such as `("listener", 0, "tls")`, says where a table
+is, and `directory` is where relative file paths start.
 """
 
 from __future__ import annotations
@@ -44,6 +50,7 @@ _ROLES: Final = {
     ExtendedKeyUsageOID.SERVER_AUTH: "serverAuth",
     ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth",
 }
+"""The extended key usages that a member needs, as it is both a server and a client to its peers."""
 
 Document = Mapping[str, Any]
 
@@ -51,7 +58,7 @@ _Content = TypeVar("_Content")
 
 
 def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[str]:
-    """Yield a line for each fault, except for the dates of certificates."""
+    """Yield a line for each TLS error in the parsed file, except for the dates of certificates."""
     for _, table in paths.find(document, "cluster.tls"):
         if isinstance(table, Mapping):
             yield from _cluster(table, directory, node_name)
@@ -62,10 +69,12 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
         for option_path, table in paths.find(document, f"{name}.tls"):
             if isinstance(table, Mapping):
                 yield from _own_port(option_path, table, directory)
+
     yield from _acme(document, directory)
     yield from _forbidden_by_machine(document)
     yield from _names_are_unique(document)
     yield from _pools_are_known(document)
+
     for option_path, table in paths.find(document, "pool.*.tls"):
         if isinstance(table, Mapping):
             yield from _optional_pair(option_path, table, directory)
@@ -73,12 +82,14 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
             if table.get("alt_names") and table.get("verify") is False:
                 shown = paths.show(option_path, "alt_names")
                 yield f"{shown}: needs a verified certificate; remove `verify = false`"
+            pool_name = option_path[1]
             if (
                 table.get("use_request_host")
-                and document["pool"][option_path[1]].get("protocol") == "h2"
+                and document["pool"][pool_name].get("protocol") == "h2"
             ):
                 shown = paths.show(option_path, "use_request_host")
                 yield f'{shown}: not for `protocol = "h2"`; set `server_name` instead'
+
     for option_path, table in paths.find(document, "kubernetes"):
         if isinstance(table, Mapping):
             yield from _read(_authorities, (*option_path, "ca_file"), table, directory)
@@ -88,48 +99,57 @@ def faults(document: Document, directory: Path, *, node_name: str) -> Iterator[s
 
 
 def _forbidden_by_machine(document: Document) -> Iterator[str]:
-    for owner in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
-        for option_path, table in paths.find(document, f"{owner}.tls"):
+    """Yield an error for each `tls` table for which the machine's policy allows no cipher."""
+    for section in ("cluster", "admin", "redis", "pubsub", "listener.*", "pool.*"):
+        for option_path, table in paths.find(document, f"{section}.tls"):
             if isinstance(table, Mapping):
-                needs_1_3 = owner == "cluster" or table.get("min_version") == "1.3"
+                # Connections between members always use TLS 1.3.
+                needs_1_3 = section == "cluster" or table.get("min_version") == "1.3"
                 try:
-                    allowed_params("1.3" if needs_1_3 else "1.2", is_server=owner != "pool.*")
+                    allowed_params("1.3" if needs_1_3 else "1.2", is_server=section != "pool.*")
                 except ValueError as error:
                     yield f"{paths.show(option_path)}: {error}"
 
 
 def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Iterator[str]:
+    """Yield the errors in `[cluster.tls]`, including those for which members refuse the node."""
     option_path: OptionPath = ("cluster", "tls")
     chain = yield from _pair(option_path, table, directory)
     authorities = yield from _read(_authorities, (*option_path, "ca"), table, directory)
-    for each in authorities or ():
-        if not is_authority(each):
-            subject = subject_of(each).rfc4514_string()
+    for certificate in authorities or ():
+        if not is_authority(certificate):
+            subject = subject_of(certificate).rfc4514_string()
             path = directory / table["ca"]
             yield f"cluster.tls.ca: {path}: {subject} is not a CA certificate (no CA:TRUE)"
-            authorities = None
+            authorities = None  # Do not verify the chain against this file below.
             break
     if not chain:
         return
-    shown = f'cluster.tls.cert = "{table["cert"]}"'
+
+    cert_option = f'cluster.tls.cert = "{table["cert"]}"'
     if authorities and not leads_to(chain, authorities):
         yield (
-            f"{shown}: was not issued by any CA in {table['ca']}, but by"
+            f"{cert_option}: was not issued by any CA in {table['ca']}, but by"
             f" {issuer_of(chain[0]).rfc4514_string()}; if that is an intermediate CA, append its"
             f" certificate to {table['cert']}"
         )
+
+    # A certificate without this extension may be used for any purpose.
     usage = extension(chain[0], x509.ExtendedKeyUsage)
-    lacking = [] if usage is None else [name for oid, name in _ROLES.items() if oid not in usage]
-    if lacking:
+    missing_usages = (
+        [] if usage is None else [name for oid, name in _ROLES.items() if oid not in usage]
+    )
+    if missing_usages:
         yield (
-            f"{shown}: lacks the extended key usage {' and '.join(lacking)}; members need both"
-            " serverAuth and clientAuth"
+            f"{cert_option}: lacks the extended key usage {' and '.join(missing_usages)}; members"
+            " need both serverAuth and clientAuth"
         )
-    found = server_names(chain[0])
-    if table.get("verify_names", True) is True and node_name not in found:
+
+    dns_names = server_names(chain[0])
+    if table.get("verify_names", True) is True and node_name not in dns_names:
         yield (
-            f"{shown}: does not name this node: expected the DNS name {node_name} among its"
-            f" alternative names, but found {', '.join(found) or 'none'}; reissue it, or set"
+            f"{cert_option}: does not name this node: expected the DNS name {node_name} among its"
+            f" alternative names, but found {', '.join(dns_names) or 'none'}; reissue it, or set"
             " `verify_names = false`"
         )
 
@@ -137,37 +157,50 @@ def _cluster(table: Mapping[str, Any], directory: Path, node_name: str) -> Itera
 def _listener(
     option_path: OptionPath, listener: Mapping[str, Any], directory: Path
 ) -> Iterator[str]:
+    """Yield the errors in one listener's `tls`, and in its use of `sni`."""
     protocol = listener.get("protocol", "http")
     tls = listener.get("tls")
-    shown = paths.show(option_path)
+    listener_path = paths.show(option_path)
     if listener.get("sni") and protocol == "http" and tls is None:
         yield (
-            f'{shown}.sni: requires `protocol = "tcp"`, or "http" with `tls`, '
+            f'{listener_path}.sni: requires `protocol = "tcp"`, or "http" with `tls`, '
             "because it routes TLS connections that are passed through"
         )
     if not isinstance(tls, Mapping):
         return
+
     option_path = (*option_path, "tls")
-    pairs = tls.get("certificates")
-    if not (pairs or tls.keys() & {"cert", "key", "acme"} or listener.get("ingress") is True):
+    extra_certificates = tls.get("certificates")
+    # A listener with `ingress` gets its certificates from Kubernetes Secrets.
+    if not (
+        extra_certificates
+        or tls.keys() & {"cert", "key", "acme"}
+        or listener.get("ingress") is True
+    ):
         yield f"{paths.show(option_path)}: required: `cert` and `key`, or `certificates`, or `acme`"
     yield from _optional_pair(option_path, tls, directory)
-    for index, pair in enumerate(pairs if isinstance(pairs, list) else []):
+    for index, pair in enumerate(
+        extra_certificates if isinstance(extra_certificates, list) else []
+    ):
         if isinstance(pair, Mapping):
             yield from _optional_pair((*option_path, "certificates", index), pair, directory)
+
     yield from _client_check(option_path, tls, directory)
     if tls.get("hosts") and protocol != "http":
         yield (
             f'{paths.show(option_path, "hosts")}: only for `protocol = "http"`; '
             "set `client_ca` instead"
         )
-    for below, host in paths.find(tls, "hosts.*"):
+    for host_path, host in paths.find(tls, "hosts.*"):
         if isinstance(host, Mapping):
-            yield from _client_check((*option_path, *below), host, directory)
+            yield from _client_check((*option_path, *host_path), host, directory)
 
 
 def _own_port(option_path: OptionPath, table: Mapping[str, Any], directory: Path) -> Iterator[str]:
-    if ("issuer_file" in table) == bool(table.keys() & {"cert", "key"}):
+    """Yield the errors in the `tls` table of the admin API or the Redis port."""
+    has_issuer = "issuer_file" in table
+    has_pair = bool(table.keys() & {"cert", "key"})
+    if has_issuer == has_pair:
         yield (
             f"{paths.show(option_path)}: expected either `cert` and `key`, or `issuer_file`, which"
             " `meshlb make-ca` writes"
@@ -184,6 +217,7 @@ def _own_port(option_path: OptionPath, table: Mapping[str, Any], directory: Path
 def _client_check(
     option_path: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Iterator[str]:
+    """Yield the errors in a table's options for client certificates."""
     yield from _read(_authorities, (*option_path, "client_ca"), table, directory)
     yield from _read(read_revocation_lists, (*option_path, "client_crl"), table, directory)
     for option in ("client_crl", "client_verify", "client_verify_depth"):
@@ -194,39 +228,43 @@ def _client_check(
 
 
 def _acme(document: Document, directory: Path) -> Iterator[str]:
+    """Yield the errors in the `acme` tables of all listeners."""
     node = document.get("node")
-    has_disk = isinstance(node, Mapping) and "data_dir" in node
+    has_data_dir = isinstance(node, Mapping) and "data_dir" in node
     for option_path, acme in paths.find(document, "listener.*.tls.acme"):
         if not isinstance(acme, Mapping):
             continue
-        shown = paths.show(option_path)
+        acme_path = paths.show(option_path)
         names = acme.get("names")
-        if not has_disk:
+        if not has_data_dir:
             yield (
-                f"{shown}: requires `node.data_dir`: without it every start would order new"
+                f"{acme_path}: requires `node.data_dir`: without it every start would order new"
                 " certificates, and soon hit the CA's rate limit"
             )
         if isinstance(names, list) and not 1 <= len(names) <= ACME_NAMES_MAX:
-            yield f"{shown}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"
-        usual = "http-01" if _serves_plain_http(document, at=":80") else "tls-alpn-01"
-        challenge = "dns-01" if "dns" in acme else acme.get("challenge", usual)
-        yield from dns_challenge.faults(document, acme, shown, directory)
+            yield f"{acme_path}.names: expected 1 to {ACME_NAMES_MAX} names, but found {len(names)}"
+
+        default_challenge = "http-01" if _serves_plain_http(document, at=":80") else "tls-alpn-01"
+        challenge = "dns-01" if "dns" in acme else acme.get("challenge", default_challenge)
+        yield from dns_challenge.faults(document, acme, acme_path, directory)
         tls = document["listener"][option_path[1]]["tls"]
-        is_required = "client_ca" in tls and tls.get("client_verify") != "optional"
-        if challenge == "tls-alpn-01" and is_required:
+        requires_client_cert = "client_ca" in tls and tls.get("client_verify") != "optional"
+        if challenge == "tls-alpn-01" and requires_client_cert:
             yield (
-                f"{shown}: the CA cannot validate through this listener, because `client_ca`"
+                f"{acme_path}: the CA cannot validate through this listener, because `client_ca`"
                 " requires a client certificate; add a plain HTTP listener, and set"
                 ' `challenge = "http-01"`'
             )
         if challenge == "http-01" and not _serves_plain_http(document):
-            yield f'{shown}.challenge = "http-01": requires a plain HTTP listener; add one'
+            yield f'{acme_path}.challenge = "http-01": requires a plain HTTP listener; add one'
+
         if ("account_id" in acme) != ("account_key_file" in acme):
-            yield f"{shown}: expected `account_id` and `account_key_file` together, or neither"
+            yield f"{acme_path}: expected `account_id` and `account_key_file` together, or neither"
         yield from _read(_authorities, (*option_path, "ca_file"), acme, directory)
 
 
 def _serves_plain_http(document: Document, *, at: str = "") -> bool:
+    """Return whether there is an HTTP listener without TLS whose `bind` has the given suffix."""
     return any(
         isinstance(listener, Mapping)
         and listener.get("protocol", "http") == "http"
@@ -237,18 +275,24 @@ def _serves_plain_http(document: Document, *, at: str = "") -> bool:
 
 
 def _names_are_unique(document: Document) -> Iterator[str]:
-    tables = (paths.find(document, f"listener.*.{each}") for each in ("sni", "tls.hosts"))
-    for option_path, routes in (found for each in tables for found in each):
+    """Yield an error for each server name that repeats within one `sni` or `tls.hosts` list."""
+    searches = (paths.find(document, f"listener.*.{key}") for key in ("sni", "tls.hosts"))
+    for option_path, rules in (found for search in searches for found in search):
         seen: dict[str, OptionPath] = {}
-        for below, name in paths.find({"sni": routes}, "sni.*.names.*"):
-            here = (*option_path, *below[1:])
+        # The key "sni" only wraps the list for the search, and is dropped from the path again.
+        for inner_path, name in paths.find({"sni": rules}, "sni.*.names.*"):
+            name_path = (*option_path, *inner_path[1:])
             if not isinstance(name, str):
                 continue
-            if (first := seen.setdefault(name.lower(), here)) != here:
-                yield f'{paths.show(here)} = "{name}": {paths.show(first)} already has that name'
+            if (first_path := seen.setdefault(name.lower(), name_path)) != name_path:
+                yield (
+                    f'{paths.show(name_path)} = "{name}": {paths.show(first_path)} already has'
+                    " that name"
+                )
 
 
 def _pools_are_known(document: Document) -> Iterator[str]:
+    """Yield an error for each `sni` rule that names a pool which does not exist."""
     pools = document.get("pool", {})
     for option_path, name in paths.find(document, "listener.*.sni.*.pool"):
         if isinstance(name, str) and name not in pools:
@@ -261,7 +305,7 @@ def _pools_are_known(document: Document) -> Iterator[str]:
 def _optional_pair(
     option_path: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Iterator[str]:
-    """Check `cert` and `key` in a table that may have both or neither."""
+    """Yield the errors in `cert` and `key` of a table that may have both or neither."""
     for option, other in (("cert", "key"), ("key", "cert")):
         if option not in table and other in table:
             yield f"{paths.show(option_path, option)}: required together with `{other}`"
@@ -271,15 +315,21 @@ def _optional_pair(
 def _pair(
     option_path: OptionPath, table: Mapping[str, Any], directory: Path
 ) -> Generator[str, None, Certificates]:
-    """Yield faults of `cert` and `key`, as a node would find them. Return the chain."""
+    """Yield the errors in `cert` and `key`, as a node would find them.
+
+    The generator returns the chain, which is empty if it is missing, cannot be read, or OpenSSL
+    refuses it.
+    """
     chain = yield from _read(read_certificates, (*option_path, "cert"), table, directory)
     key = yield from _read(read_key, (*option_path, "key"), table, directory)
     if not (chain and key):
         return chain or ()
-    if not any(are_a_pair(each, key) for each in chain):
-        shown = paths.show(option_path, "key")
-        yield f'{shown} = "{table["key"]}": is not the key of the certificate in {table["cert"]}'
+    if not any(are_a_pair(certificate, key) for certificate in chain):
+        key_path = paths.show(option_path, "key")
+        yield f'{key_path} = "{table["key"]}": is not the key of the certificate in {table["cert"]}'
         return chain
+
+    # Let OpenSSL judge the chain's strength. Between nodes, the security level may be higher.
     trial = trial_context(to_node=option_path[:1] == ("cluster",))
     try:
         return load_certificate(trial, directory / table["cert"], directory / table["key"])
@@ -301,11 +351,14 @@ def _read(
     table: Mapping[str, Any],
     directory: Path,
 ) -> Generator[str, None, _Content | None]:
-    """Return the content of the file that an option names; yield a fault if it is unreadable."""
-    raw = table.get(str(option_path[-1]))
-    if isinstance(raw, str) and raw:
+    """Read the file that an option names with `reader`, and yield an error if that fails.
+
+    The generator returns the result of `reader`, or None if it failed or the option is not set.
+    """
+    file_name = table.get(str(option_path[-1]))
+    if isinstance(file_name, str) and file_name:
         try:
-            return reader(directory / raw)
+            return reader(directory / file_name)
         except ValueError as error:
             yield f"{paths.show(option_path)}: {error}"
     return None

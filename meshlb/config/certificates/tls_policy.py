@@ -18,10 +18,13 @@ TLS_VERSIONS: Final = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv
 """TLS versions by their names in the configuration."""
 
 SERVER_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
-"""The ciphers of TLS 1.2 that a node accepts: forward secrecy and authenticated encryption."""
+"""The TLS 1.2 ciphers that a node accepts: those with forward secrecy and AEAD."""
 
 CLIENT_CIPHERS: Final = "HIGH:!aNULL:!eNULL:!AESCCM8"
-"""The most that meshlb offers to servers, which may be old, if Python and the machine do too."""
+"""The TLS 1.2 ciphers that meshlb may offer as a client; the list is wide, as servers may be old.
+
+Python's defaults and the machine's policy narrow it further.
+"""
 
 SAFE_SECURITY_LEVEL: Final = 2
 """OpenSSL's level that refuses RSA keys below 2,048 bits, and signatures with SHA-1."""
@@ -34,26 +37,35 @@ Context = TypeVar("Context", bound=ssl.SSLContext)
 
 class _Policy(NamedTuple):
     ciphers: frozenset[str]
+    """The parts of the machine's policy that Python replaces; `ciphers` has OpenSSL's names."""
     min_version: int
     security_level: int
 
 
 class TlsParams(NamedTuple):
-    """What meshlb and the machine both allow; `ciphers` is an OpenSSL cipher string."""
+    """The ciphers and versions that meshlb and the machine both allow.
+
+    `ciphers` is an OpenSSL cipher string, and `versions` is in ascending order.
+    """
 
     ciphers: str
     versions: tuple[ssl.TLSVersion, ...]
 
 
 def restricted(context: Context, min_version: str = "1.2", *, to_node: bool = False) -> Context:
-    """Apply `allowed_params` to a new context and return it; `ValueError` if nothing is allowed.
+    """Apply `allowed_params` to a new context, and return that context.
 
-    Set `to_node` for a link between nodes: both ends get a server's parameters, at a safe level.
+    Set `to_node` for a connection between nodes. Both ends then use a server's ciphers, and a
+    security level of at least `SAFE_SECURITY_LEVEL`.
+
+    Raises:
+        ValueError: the machine's policy allows no usable cipher or version.
     """
     is_server = to_node or context.protocol == ssl.PROTOCOL_TLS_SERVER
     params = allowed_params(min_version, is_server=is_server)
     context.set_ciphers(_with_level(params.ciphers, to_node=to_node))
-    context.minimum_version, context.maximum_version = params.versions[0], params.versions[-1]
+    context.minimum_version = params.versions[0]
+    context.maximum_version = params.versions[-1]
     return context
 
 
@@ -66,69 +78,86 @@ def trial_context(*, to_node: bool = False) -> ssl.SSLContext:
 
 @functools.cache
 def allowed_params(min_version: str = "1.2", *, is_server: bool) -> TlsParams:
-    """Return what a server or a client may use.
+    """Return the ciphers and TLS versions that a server, or a client, may use.
 
     Raises:
-        ValueError: the machine's policy leaves nothing.
+        ValueError: the machine's policy allows no usable cipher or version.
     """
     policy = _machine_policy()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    of_python = context.get_ciphers()
-    context.set_ciphers(own := SERVER_CIPHERS if is_server else CLIENT_CIPHERS)
-    both = policy.ciphers & {c["name"] for c in context.get_ciphers() if c["protocol"] != "TLSv1.3"}
-    ciphers = ":".join(each["name"] for each in of_python if each["name"] in both)
-    has_suites = any(each["protocol"] == "TLSv1.3" for each in of_python)
+
+    # For TLS 1.2, keep the ciphers that Python, meshlb and the machine allow, in Python's order.
+    python_ciphers = context.get_ciphers()
+    meshlb_ciphers = SERVER_CIPHERS if is_server else CLIENT_CIPHERS
+    context.set_ciphers(meshlb_ciphers)
+    allowed = policy.ciphers & {
+        cipher["name"] for cipher in context.get_ciphers() if cipher["protocol"] != "TLSv1.3"
+    }
+    ciphers = ":".join(cipher["name"] for cipher in python_ciphers if cipher["name"] in allowed)
+    has_1_3_ciphers = any(cipher["protocol"] == "TLSv1.3" for cipher in python_ciphers)
+
     lowest = max(policy.min_version, TLS_VERSIONS[min_version])
     versions = tuple(
         version
-        for version, has_ciphers, switch in (
+        for version, has_ciphers, disabled_flag in (
             (ssl.TLSVersion.TLSv1_2, bool(ciphers), ssl.OP_NO_TLSv1_2),
-            (ssl.TLSVersion.TLSv1_3, has_suites, ssl.OP_NO_TLSv1_3),
+            (ssl.TLSVersion.TLSv1_3, has_1_3_ciphers, ssl.OP_NO_TLSv1_3),
         )
-        if has_ciphers and not context.options & switch
+        if has_ciphers and not context.options & disabled_flag
+        # `maximum_version` is negative if there is no maximum.
         if version >= lowest and not 0 < context.maximum_version < version
     )
     if not versions:
-        older = f", or 1.2 with one of {own}" if min_version == "1.2" else ""
+        or_1_2 = f", or 1.2 with one of {meshlb_ciphers}" if min_version == "1.2" else ""
         raise ValueError(
-            f"expected a cipher of TLS 1.3{older}, but this machine's policy allows none; change"
+            f"expected a cipher of TLS 1.3{or_1_2}, but this machine's policy allows none; change"
             " that in openssl.cnf, or with `update-crypto-policies`"
         )
+
     # OpenSSL refuses an empty list, even if TLS 1.2 is off.
-    return TlsParams(_with_level(ciphers or own), versions)
+    return TlsParams(_with_level(ciphers or meshlb_ciphers), versions)
 
 
 @functools.cache
 def security_level() -> int:
-    """Return the machine's level; lowering it may be the only way to talk to an old device.
+    """Return the OpenSSL security level to use: the machine's, or Python's if that is higher.
 
-    A Python that sets its own level overrides a lower one, which may just be OpenSSL's default.
+    An operator may lower the machine's level as the only way to talk to an old device. But a Python
+    build that sets its own level wins over a lower one, which may just be OpenSSL's default.
     """
-    of_python = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).security_level
-    return max(of_python, _machine_policy().security_level)
+    python_level = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).security_level
+    return max(python_level, _machine_policy().security_level)
 
 
 def _with_level(ciphers: str, *, to_node: bool = False) -> str:
-    """Append the security level to a cipher string, in which the last level applies."""
+    """Append the security level to a cipher string; it overrides any earlier level there."""
     return f"{ciphers}:@SECLEVEL={max(security_level(), SAFE_SECURITY_LEVEL if to_node else 0)}"
 
 
 @functools.cache
 def _machine_policy() -> _Policy:
-    """Return the policy; if OpenSSL cannot be called directly, what Python has left of it."""
+    """Return the machine's policy from `openssl.cnf`.
+
+    If OpenSSL cannot be called directly, return the settings of a Python context instead.
+    """
     with suppress(OSError, AttributeError):
+        # OpenSSL's functions are found through Python's `_ssl` module, which has no file if it is
+        # built into the interpreter.
         return _ask_openssl(ctypes.PyDLL(getattr(sys.modules["_ssl"], "__file__", None)))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    names = frozenset(each["name"] for each in context.get_ciphers())
+    names = frozenset(cipher["name"] for cipher in context.get_ciphers())
     return _Policy(names, context.minimum_version, context.security_level)
 
 
 def _ask_openssl(library: ctypes.PyDLL) -> _Policy:
-    def call(result: Any, name: str, *arguments: object) -> Any:
+    """Read the policy from a new `SSL_CTX`, which Python has not changed."""
+
+    def call(result_type: Any, name: str, *arguments: object) -> Any:
         function = getattr(library, name)
-        function.restype = result
-        found = function(*arguments)
-        return c_void_p(found) if result is c_void_p else found
+        function.restype = result_type
+        result = function(*arguments)
+        # ctypes returns a pointer as a plain int, which it would pass on as a 32-bit C int.
+        return c_void_p(result) if result_type is c_void_p else result
 
     context = call(c_void_p, "SSL_CTX_new", call(c_void_p, "TLS_method"))
     call(None, "ERR_clear_error")  # A line of the policy that OpenSSL ignores leaves an error.
@@ -139,7 +168,7 @@ def _ask_openssl(library: ctypes.PyDLL) -> _Policy:
         count = call(c_int, "OPENSSL_sk_num", stack)
         ciphers = (call(c_void_p, "OPENSSL_sk_value", stack, index) for index in range(count))
         return _Policy(
-            frozenset(call(c_char_p, "SSL_CIPHER_get_name", each).decode() for each in ciphers),
+            frozenset(call(c_char_p, "SSL_CIPHER_get_name", cipher).decode() for cipher in ciphers),
             call(c_long, "SSL_CTX_ctrl", context, _GET_MIN_VERSION, c_long(0), None),
             call(c_int, "SSL_CTX_get_security_level", context),
         )

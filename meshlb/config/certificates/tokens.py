@@ -16,13 +16,18 @@ READ_BYTES_MAX: Final = 16 << 10
 """How much of a file is searched for tokens; few servers accept a longer header field."""
 
 SOON_SHARE: Final = 0.1
-"""A renewed token warns with this share of its lifetime left; Kubernetes renews at a fifth."""
+"""A regularly renewed token causes a warning once only this fraction of its lifetime is left.
 
+Kubernetes renews its tokens when a fifth is left.
+"""
+
+# Finds the claims, a token's middle part. They are a JSON object, whose base64 begins with `ey` or
+# `ew`.
 _claims_in = re.compile(r"\.(e[wy][\w-]+)=*\.", re.ASCII).findall
 
 
 def tokens_in_file(path: Path, *, is_renewed: bool) -> Iterator[Expiry]:
-    """Yield the expiry of each token in a regular file that can be read."""
+    """Yield the expiry of each token in a file; nothing unless it is a readable, regular file."""
     with suppress(OSError):
         if path.is_file():
             with path.open(encoding="latin-1") as file:
@@ -30,11 +35,19 @@ def tokens_in_file(path: Path, *, is_renewed: bool) -> Iterator[Expiry]:
 
 
 def tokens_in(text: str, source: Path, *, is_renewed: bool = False) -> Iterator[Expiry]:
-    """Yield the expiry of each token in `text` that states one."""
+    """Yield the expiry of each token in `text` that has an `exp` claim.
+
+    `source` is the file or variable that warnings name. `is_renewed` says whether the tokens are
+    renewed regularly, so that the warning can come later.
+    """
     for encoded in _claims_in(text):
+        # The match may be any text that merely looks like a token, so skip what does not parse.
         with suppress(ValueError, TypeError, KeyError, OverflowError, OSError, RecursionError):
+            # Tokens omit the padding of base64, and the decoder ignores excess padding.
             claims = json.loads(base64.urlsafe_b64decode(encoded + "=="))
-            ends = datetime.fromtimestamp(claims["exp"], UTC)
+            expires_at = datetime.fromtimestamp(claims["exp"], UTC)
             lifetime = timedelta(seconds=claims["exp"] - claims.get("iat", claims.get("nbf", 0)))
-            soon = notice(lifetime, is_renewed=is_renewed, share=SOON_SHARE)
-            yield Expiry(source, f"token in {source.name}", ends, soon, "get a new token")
+            warn_before = notice(lifetime, is_renewed=is_renewed, share=SOON_SHARE)
+            yield Expiry(
+                source, f"token in {source.name}", expires_at, warn_before, "get a new token"
+            )

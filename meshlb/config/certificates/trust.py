@@ -1,7 +1,8 @@
-"""The warnings about CAs, revocation lists, tokens, and certificates that are not in files.
+"""Makes the warnings about CAs, CRLs, tokens, and certificates that are not in files.
 
-A `TrustFact` is a date or a defect, such as those that `trust_reading` finds. `trust_warnings`
-turns facts into the warnings that apply at a given time. None keeps a node from starting.
+A `TrustFact` is a validity period or a defect, such as those that `trust_reading` finds in files.
+`trust_warnings` turns these into the warnings that apply at a given time. No such warning keeps a
+node from starting.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,10 +13,19 @@ from typing import NamedTuple
 from meshlb.config.certificates.dates import SOON, notice
 
 Period = tuple[datetime, datetime]
+"""The start and the end of a validity period."""
 
 
 class TrustWarning(NamedTuple):
-    """Something that locks peers out, or soon will."""
+    """A problem that locks peers out, or soon will.
+
+    Attributes:
+        path: the file that has the problem.
+        what: the problem, as a sentence without its leading "the".
+        remedy: what the operator should do.
+        is_error: whether it is reported as an error rather than a warning.
+        thing: for a warning about dates, the item that expires, such as "token in FILE".
+    """
 
     path: Path
     what: str
@@ -23,45 +33,54 @@ class TrustWarning(NamedTuple):
     is_error: bool
     thing: str = ""
     ends: datetime | None = None
-    """The expiry date of `thing`, if the warning has one. Neither field changes at the expiry."""
+    """The expiry date of `thing`; None if the warning is not about dates.
+
+    Unlike `what`, both `thing` and this date stay the same when the item expires.
+    """
 
     def __str__(self) -> str:
         return f"{self.path}: the {self.what}; {self.remedy}"
 
 
 class TrustPeriods(NamedTuple):
-    """The validity periods of one CA's certificates, or of its complete CRLs (`of_lists`)."""
+    """The validity periods of one CA's certificates, or of its complete (not delta) CRLs."""
 
     path: Path
     authority: str
+    """The name of the CA."""
     periods: Sequence[Period]
     of_lists: bool
+    """Whether the periods are those of CRLs, rather than of certificates."""
     is_needed: bool
     """Whether having no valid period is an error; an expired CA may just be a leftover."""
 
     def warning(self, now: datetime) -> TrustWarning | None:
         """Return a warning if no period covers `now`, or if the last one ends soon."""
-        begins, ends = max(self.periods, key=lambda period: period[1])
-        soon = notice(ends - begins, is_renewed=True) if self.of_lists else SOON
+        last_start, last_end = max(self.periods, key=lambda period: period[1])
+        # CRLs are reissued regularly, so they cause a warning only once that is overdue.
+        warn_before = notice(last_end - last_start, is_renewed=True) if self.of_lists else SOON
         is_valid = any(start <= now < end for start, end in self.periods)
-        if is_valid and now + soon <= ends:
+        if is_valid and now + warn_before <= last_end:
             return None
+
         state = "expires soon, at" if is_valid else "expired at"
-        moment = ends
+        moment = last_end
         remedy = "get the current list" if self.of_lists else "renew or remove it"
         remedy = f"{remedy}, and reload"
-        if not is_valid and now < begins:
+        if not is_valid and now < last_start:
             state = "is not valid before"
-            moment = begins
+            moment = last_start
             remedy = "check this machine's clock"
+
         kind = "revocation list" if self.of_lists else "certificate"
+        then = "then " if is_valid else ""
         return TrustWarning(
             self.path,
-            f"{kind} of the CA {self.authority} {state} {moment:%Y-%m-%d %H:%M} UTC",
-            f"certificates from this CA are {'then ' * is_valid}refused: {remedy}",
-            self.is_needed and not is_valid,
-            f"{kind} of the CA {self.authority}",
-            ends,
+            what=f"{kind} of the CA {self.authority} {state} {moment:%Y-%m-%d %H:%M} UTC",
+            remedy=f"certificates from this CA are {then}refused: {remedy}",
+            is_error=self.is_needed and not is_valid,
+            thing=f"{kind} of the CA {self.authority}",
+            ends=last_end,
         )
 
 
@@ -75,19 +94,20 @@ class Expiry(NamedTuple):
     remedy: str
 
     def warning(self, now: datetime) -> TrustWarning | None:
-        """Return a warning if it has expired at `now`, or soon will."""
-        is_over = now >= self.ends
-        if not is_over and self.ends - now >= self.soon:
+        """Return a warning if the item has expired at `now`, or soon will."""
+        has_expired = now >= self.ends
+        if not has_expired and self.ends - now >= self.soon:
             return None
-        state = "expired at" if is_over else "expires soon, at"
+        state = "expired at" if has_expired else "expires soon, at"
         what = f"{self.what} {state} {self.ends:%Y-%m-%d %H:%M} UTC"
-        return TrustWarning(self.path, what, self.remedy, is_over, self.what, self.ends)
+        return TrustWarning(self.path, what, self.remedy, has_expired, self.what, self.ends)
 
 
 TrustFact = TrustWarning | TrustPeriods | Expiry
+"""A defect, which always is a warning, or dates that become a warning at some time."""
 
 
 def trust_warnings(facts: Iterable[TrustFact], now: datetime) -> Iterator[TrustWarning]:
-    """Return the warnings that apply at `now`, each once."""
-    found = (each if isinstance(each, TrustWarning) else each.warning(now) for each in facts)
-    return filter(None, dict.fromkeys(found))
+    """Return the warnings that apply at `now`, without duplicates."""
+    warnings = (fact if isinstance(fact, TrustWarning) else fact.warning(now) for fact in facts)
+    return filter(None, dict.fromkeys(warnings))

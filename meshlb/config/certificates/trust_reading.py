@@ -1,7 +1,8 @@
-"""Finds the dates of CAs and revocation lists, and the lists that OpenSSL cannot use.
+"""Reads the validity periods of CAs and CRLs, and finds the CRLs that OpenSSL cannot use.
 
-It checks those conditions of RFC 5280 6.3.3 that need only the files. A list of an unknown CA is
-not a mistake, because clients may send that CA as an intermediate.
+`trust` turns the results into warnings. This module checks those conditions of RFC 5280 6.3.3 that
+need only the files. A CRL of a CA that is not in the CA file is not a mistake, because clients may
+send that CA as an intermediate.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,8 +31,10 @@ from meshlb.config.certificates.trust import Period, TrustFact, TrustPeriods, Tr
 _List = x509.CertificateRevocationList
 
 AUTHORITIES_MAX: Final = 50
-"""The most CAs of a file whose dates are watched. A larger one is a bundle of public CAs, of which
-some have always expired."""
+"""The most CAs that a file may have for their dates to be watched.
+
+A larger file is a bundle of public CAs, some of which have always expired.
+"""
 
 _NEVER: Final = datetime.max.replace(tzinfo=UTC)
 _MAY_BE_CRITICAL: Final = (
@@ -43,29 +46,35 @@ _GET_LIST: Final = "put the CA's complete and current list into the file, and re
 
 
 def read_trust(ca: Path, crl: Path | None) -> list[TrustFact]:
-    """Return the facts about a file of CAs and its lists; none if one cannot be read."""
+    """Return the dates and defects in the CA file `ca` and in its CRL file `crl`, if it has one.
+
+    The list is empty if either file cannot be read.
+    """
     try:
         certificates = Authorities(ca).certificates
-        lists = [] if crl is None else revocation_lists_in(crl)
+        crls = [] if crl is None else revocation_lists_in(crl)
     except ValueError:
         return []
-    authorities = [each for each in certificates if is_authority(each) or is_root(each)]
-    periods: dict[str, list[Period]] = {}
-    for each in authorities:
-        period = each.not_valid_before_utc, each.not_valid_after_utc
-        periods.setdefault(subject_of(each).rfc4514_string(), []).append(period)
-    found: list[TrustFact] = [
-        TrustPeriods(ca, name, each, of_lists=False, is_needed=len(periods) == 1)
-        for name, each in periods.items()
-        if len(periods) <= AUTHORITIES_MAX
+
+    authorities = [cert for cert in certificates if is_authority(cert) or is_root(cert)]
+    periods_by_ca: dict[str, list[Period]] = {}
+    for cert in authorities:
+        period = cert.not_valid_before_utc, cert.not_valid_after_utc
+        periods_by_ca.setdefault(subject_of(cert).rfc4514_string(), []).append(period)
+    # A file's only CA is certainly needed. Among several, an expired one may be a leftover.
+    facts: list[TrustFact] = [
+        TrustPeriods(ca, name, periods, of_lists=False, is_needed=len(periods_by_ca) == 1)
+        for name, periods in periods_by_ca.items()
+        if len(periods_by_ca) <= AUTHORITIES_MAX
     ]
+
     if crl is not None:
         try:
-            found += _of_lists(crl, lists, authorities)
+            facts += _of_lists(crl, crls, authorities)
         except MALFORMED:
             what = "revocation lists cannot be checked, because one is malformed"
-            found.append(TrustWarning(crl, what, _GET_LIST, is_error=False))
-    return found
+            facts.append(TrustWarning(crl, what, _GET_LIST, is_error=False))
+    return facts
 
 
 def read_issuers(cert: Path) -> list[TrustFact]:
@@ -77,82 +86,97 @@ def read_issuers(cert: Path) -> list[TrustFact]:
 
 
 def issuers_of(path: Path, chain: Certificates) -> list[TrustFact]:
-    """Return the dates of the CAs in `chain` that expire before its first certificate.
+    """Return the validity periods of the CAs in `chain` that expire before its leaf certificate.
 
-    Only the direct issuer is surely needed: peers skip a cross-signature if they have a root.
+    Only the intermediate that issued the leaf is certainly needed: peers skip a cross-signed
+    certificate if they have a root.
     """
-    own, *others = chain
-    periods: dict[x509.Name, list[Period]] = {}
-    for each in others:
-        period = each.not_valid_before_utc, each.not_valid_after_utc
-        periods.setdefault(subject_of(each), []).append(period)
-    direct = {subject_of(each) for each in others if not is_root(each)} & {issuer_of(own)}
+    leaf, *cas = chain
+    periods_by_ca: dict[x509.Name, list[Period]] = {}
+    for ca in cas:
+        period = ca.not_valid_before_utc, ca.not_valid_after_utc
+        periods_by_ca.setdefault(subject_of(ca), []).append(period)
+
+    # The name of the leaf's issuer, if that is an intermediate in the chain; otherwise empty.
+    needed = {subject_of(ca) for ca in cas if not is_root(ca)} & {issuer_of(leaf)}
     return [
-        TrustPeriods(path, name.rfc4514_string(), known, of_lists=False, is_needed=name in direct)
-        for name, known in periods.items()
-        if (ends := max(end for _, end in known)) < own.not_valid_after_utc
-        and (name in direct or ends > own.not_valid_before_utc)
+        TrustPeriods(path, name.rfc4514_string(), periods, of_lists=False, is_needed=name in needed)
+        for name, periods in periods_by_ca.items()
+        if (ca_expiry := max(end for _, end in periods)) < leaf.not_valid_after_utc
+        # Any other CA is ignored if it had already expired when the leaf became valid.
+        and (name in needed or ca_expiry > leaf.not_valid_before_utc)
     ]
 
 
-def _of_lists(path: Path, lists: Sequence[_List], authorities: Certificates) -> Iterator[TrustFact]:
+def _of_lists(path: Path, crls: Sequence[_List], authorities: Certificates) -> Iterator[TrustFact]:
+    """Yield the validity periods of the usable CRLs, and warnings about bad or missing ones."""
+    # The key is the issuer's name, the CA certificates that signed the CRL, and the CRL's scope.
     periods: dict[tuple[str, frozenset[x509.Certificate], object], list[Period]] = {}
-    for each in lists:
-        name = each.issuer.rfc4514_string()
-        named = [ca for ca in authorities if _folded(subject_of(ca)) == _folded(each.issuer)]
-        signers = [ca for ca in named if _has_signed(ca, each)]
-        if fault := _fault_of_signers(named, signers) or _fault_of_extensions(each):
+    for crl in crls:
+        name = crl.issuer.rfc4514_string()
+        named_cas = [ca for ca in authorities if _folded(subject_of(ca)) == _folded(crl.issuer)]
+        signers = [ca for ca in named_cas if _has_signed(ca, crl)]
+        if fault := _fault_of_signers(named_cas, signers) or _fault_of_extensions(crl):
             what = f"revocation list of the CA {name} {fault}"
             yield TrustWarning(path, what, _GET_LIST, is_error=False)
-        elif extension(each, x509.DeltaCRLIndicator) is None:
-            scope = repr(extension(each, x509.IssuingDistributionPoint))
-            period = each.last_update_utc, each.next_update_utc or _NEVER
+        elif extension(crl, x509.DeltaCRLIndicator) is None:  # A delta CRL alone covers no CA.
+            scope = repr(extension(crl, x509.IssuingDistributionPoint))
+            period = crl.last_update_utc, crl.next_update_utc or _NEVER
             periods.setdefault((name, frozenset(signers), scope), []).append(period)
-    for (name, *_), known in periods.items():
-        yield TrustPeriods(path, name, known, of_lists=True, is_needed=True)
-    covered = {ca for _, cas, _ in periods for ca in cas}
-    lacking = [subject_of(ca).rfc4514_string() for ca in authorities if ca not in covered]
-    # Issuers include intermediates that only clients send, which may have just a delta list.
-    issuers = {each.issuer.rfc4514_string() for each in lists}
-    for name in sorted(issuers.difference(name for name, *_ in periods).union(lacking)):
+    for (name, *_), crl_periods in periods.items():
+        yield TrustPeriods(path, name, crl_periods, of_lists=True, is_needed=True)
+
+    # Warn about each CA without a usable, complete CRL. It is an error if none of them has one.
+    covered_cas = {ca for _, cas, _ in periods for ca in cas}
+    uncovered = [subject_of(ca).rfc4514_string() for ca in authorities if ca not in covered_cas]
+    # Issuers include intermediates that only clients send, which may have just a delta CRL.
+    issuers = {crl.issuer.rfc4514_string() for crl in crls}
+    for name in sorted(issuers.difference(name for name, *_ in periods).union(uncovered)):
         what = f"CA {name} has no complete revocation list that can be used"
         remedy = f"certificates from this CA are refused: {_GET_LIST}"
-        yield TrustWarning(path, what, remedy, is_error=not covered)
-    scopes = (extension(each, x509.IssuingDistributionPoint) for each in lists)
+        yield TrustWarning(path, what, remedy, is_error=not covered_cas)
+
+    scopes = (extension(crl, x509.IssuingDistributionPoint) for crl in crls)
     if all(scope is not None and scope.only_contains_ca_certs for scope in scopes):
         what = "revocation lists are only for CAs, so all clients are refused"
         yield TrustWarning(path, what, _GET_LIST, is_error=True)
 
 
 def _folded(name: x509.Name) -> list[str]:
-    """Return a name as OpenSSL compares it."""
+    """Return a name without case and extra spaces, which OpenSSL ignores in comparisons."""
     return name.rfc4514_string().lower().split()
 
 
-def _has_signed(authority: x509.Certificate, revocations: _List) -> bool:
-    """Return whether the signature is right, or of a kind that only OpenSSL can verify."""
+def _has_signed(authority: x509.Certificate, crl: _List) -> bool:
+    """Return whether `authority` signed the CRL; True also if only OpenSSL could verify that."""
     try:
-        is_old = isinstance(revocations.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
+        is_legacy_hash = isinstance(crl.signature_hash_algorithm, hashes.SHA1 | hashes.MD5)
         key = authority.public_key()
-        return is_old or revocations.is_signature_valid(key)  # type: ignore[arg-type]  # it raises
+        return is_legacy_hash or crl.is_signature_valid(key)  # type: ignore[arg-type]  # it raises
     except (ValueError, TypeError, UnsupportedAlgorithm):
         return True
 
 
-def _fault_of_signers(named: Certificates, signers: Certificates) -> str:
-    if named and not signers:
+def _fault_of_signers(named_cas: Certificates, signers: Certificates) -> str:
+    """Return why a CRL's signature makes it unusable; empty if it does not.
+
+    `named_cas` are the CAs that have the name of the CRL's issuer, and `signers` are those of them
+    whose key matches the signature.
+    """
+    if named_cas and not signers:
         return "has a signature that does not match the key in `client_ca`"
-    usages = [extension(each, x509.KeyUsage) for each in signers]
+    usages = [extension(ca, x509.KeyUsage) for ca in signers]
     if usages and not any(usage is None or usage.crl_sign for usage in usages):
         return "cannot be used, because the CA's certificate lacks the key usage cRLSign"
     return ""
 
 
-def _fault_of_extensions(revocations: _List) -> str:
-    for each in revocations.extensions:
-        if each.critical and not isinstance(each.value, _MAY_BE_CRITICAL):
-            return f"has the unsupported critical extension {each.oid.dotted_string}"
-    scope = extension(revocations, x509.IssuingDistributionPoint)
+def _fault_of_extensions(crl: _List) -> str:
+    """Return why a CRL's extensions make it unusable; empty if they do not."""
+    for crl_extension in crl.extensions:
+        if crl_extension.critical and not isinstance(crl_extension.value, _MAY_BE_CRITICAL):
+            return f"has the unsupported critical extension {crl_extension.oid.dotted_string}"
+    scope = extension(crl, x509.IssuingDistributionPoint)
     if scope is not None and scope.indirect_crl:
         return "is an indirect list, which is not supported"
     if scope is not None and (scope.only_some_reasons or scope.only_contains_attribute_certs):

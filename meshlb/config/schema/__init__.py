@@ -1,10 +1,13 @@
 """The configuration as frozen, typed settings: every option, with its meaning, range and default.
 
-Each table of the configuration has a module; `table` has their base class. The docstring below a
-field is that option's text in `docs/configuration.md`: what it does, and how to choose its value.
-The option's kind defines the allowed values (see `values.kinds`), and `checks` finds the faults
-that involve several options. Opens no socket, and no file except error pages, whose content is part
-of the settings (see `config.values.error_pages`).
+Each TOML table of the configuration has a module here, and `table` has their base class. The
+docstring below a field is that option's text in `docs/configuration.md`: what it does, and how to
+choose its value. The `ValueKind` in a field's annotation, such as `duration("1s", "1h")`, parses
+the option and defines its allowed values (see `values.kinds`). `config.checks` finds the errors
+that involve several options.
+
+This package opens no socket, and no file except error pages, whose content is part of the settings
+(see `config.values.error_pages`).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -75,14 +78,14 @@ Pools = Annotated[
 
 
 class Inclusion(NamedTuple):
-    """The result of `include`, for warnings."""
+    """What the loader found when it expanded the option `include`; it is kept for warnings."""
 
     origins: Mapping[str, tuple[str, str]]
-    """The files and option paths of routes and pools; see `faults.origins`."""
+    """For included routes and pools, the file and the option path there; see `faults.origins`."""
     unmatched: tuple[str, ...]
-    """The patterns that match no file."""
+    """The patterns of `include` that match no file."""
     empty: tuple[str, ...]
-    """The files that add nothing, as a tool may leave them when it fails."""
+    """The included files that add nothing. A tool that fails may leave such a file behind."""
 
 
 class Settings(Table):
@@ -111,57 +114,70 @@ class Settings(Table):
     pools: Pools = Field(default_factory=lambda: MappingProxyType({}), alias="pool")
     redis: RedisSettings | None = None
     pubsub: PubsubSettings | None = None
+    # These two are not options, so no file can set them.
     _sites: Sites | None = PrivateAttr(default=None)
     _inclusion: Inclusion | None = PrivateAttr(default=None)
 
     @property
     def inclusion(self) -> Inclusion:
-        """The result of `include`."""
+        """What the loader found when it expanded `include`; empty if nothing was recorded."""
         return self._inclusion or Inclusion({}, (), ())
 
     def with_inclusion(self, inclusion: Inclusion) -> "Settings":
-        """Return these settings with `inclusion`."""
+        """Return a copy of these settings that records the result of expanding `include`."""
         changed = self.model_copy()
         changed._inclusion = inclusion
         return changed
 
     @property
     def sites(self) -> Sites:
-        """What listeners with `ingress` serve in addition to their own routes."""
+        """The routes and certificates from Kubernetes, which listeners with `ingress` serve."""
         return self._sites or NO_SITES
 
     def with_sites(self, sites: Sites, pools: Mapping[PoolName, PoolSettings]) -> "Settings":
-        """Return these settings with `sites`; `pools` are all pools, including theirs."""
+        """Return a copy of these settings with `sites`.
+
+        `pools` replaces all pools, so it has to contain both those of the file and those of the
+        sites.
+        """
         changed = self.model_copy(update={"pools": pools})
         changed._sites = sites
         return changed
 
     def floats(self, address: Address) -> bool:
-        """Return whether `address` is a floating address, which this node holds only at times."""
+        """Return whether `address` is a floating IP, which this node holds only at times."""
         floating = () if self.cluster is None else self.cluster.addresses
-        return any(str(each.ip) == address.host for each in floating)
+        return any(str(interface.ip) == address.host for interface in floating)
 
-    def client_hosts(self, own: Sequence[str]) -> list[str]:
-        """Return the IP addresses that listeners serve, if this machine has the addresses `own`."""
+    def client_hosts(self, machine_ips: Sequence[str]) -> list[str]:
+        """Return the IP addresses at which the listeners accept clients, without duplicates.
+
+        A wildcard `bind` expands to the machine's own addresses of the same IP version, which the
+        caller passes in.
+        """
         wildcards = {
-            "0.0.0.0": [each for each in own if ":" not in each],
-            "::": [each for each in own if ":" in each],
+            "0.0.0.0": [ip for ip in machine_ips if ":" not in ip],
+            "::": [ip for ip in machine_ips if ":" in ip],
         }
-        bound = (each.bind.host for each in self.listeners)
-        return list(dict.fromkeys(host for each in bound for host in wildcards.get(each, [each])))
+        bind_hosts = (listener.bind.host for listener in self.listeners)
+        return list(dict.fromkeys(ip for host in bind_hosts for ip in wildcards.get(host, [host])))
 
     @property
     def splits(self) -> dict[str, PoolWeights]:
-        """All splits by their names, each with the weights of the last place that has it."""
-        own = (split for listener in self.listeners for split in listener.splits)
-        return {split.name: split for split in (*own, *self.sites.splits)}
+        """All weighted splits between pools, by name. If a name repeats, the last weights win."""
+        listener_splits = (split for listener in self.listeners for split in listener.splits)
+        return {split.name: split for split in (*listener_splits, *self.sites.splits)}
 
     @property
     def session_groups(self) -> dict[PoolName, list[PoolName]]:
-        """For each pool that shares sessions, all pools that have them; their owner is first."""
+        """The groups of pools that share sessions (`sessions_of`), by the name of each member.
+
+        A group's list begins with the pool that owns the sessions.
+        """
         groups: dict[PoolName, list[PoolName]] = {}
         for name, pool in self.pools.items():
             if (owner := pool.sessions_of) is not None:
+                # The owner and all members map to the same list object.
                 groups[name] = groups.setdefault(owner, [owner])
                 groups[name].append(name)
         return groups
@@ -173,18 +189,21 @@ class Settings(Table):
 
     @property
     def logging_tables(self) -> dict[tuple[str | int, ...], ListenerSettings | PubsubSettings]:
-        """The tables that may have an `access_log`, by their option paths."""
-        ports = {"redis": self.redis, "pubsub": self.pubsub}
+        """The tables that may have an `access_log`, by option path, such as `("listener", 0)`."""
+        redis_tables = {"redis": self.redis, "pubsub": self.pubsub}
         return {
-            **{("listener", number): each for number, each in enumerate(self.listeners)},
-            **{(name,): each for name, each in ports.items() if each is not None},
+            **{("listener", index): listener for index, listener in enumerate(self.listeners)},
+            **{(name,): table for name, table in redis_tables.items() if table is not None},
         }
 
     @property
     def client_addresses(self) -> tuple[str, ...]:
-        """The addresses of this node that `[dns]` gives to clients."""
-        if self.dns is None or self.dns.addresses or self.cluster is None:
-            return () if self.dns is None else self.dns.addresses
+        """The addresses of this node that the built-in name server (`[dns]`) gives to clients."""
+        if self.dns is None:
+            return ()
+        if self.dns.addresses or self.cluster is None:
+            return self.dns.addresses
+        # By default, clients use the address at which the other members reach this node.
         return ((self.cluster.advertise or self.cluster.bind).host,)
 
 
@@ -193,12 +212,13 @@ def binds_of(settings: Settings) -> Iterator[tuple[Address, SocketKind]]:
     if settings.cluster is not None:
         yield settings.cluster.bind, SOCK_STREAM
         yield settings.cluster.bind, SOCK_DGRAM
-    for bind in () if settings.dns is None else settings.dns.bind:
-        yield bind, SOCK_STREAM
-        yield bind, SOCK_DGRAM
+    if settings.dns is not None:
+        for bind in settings.dns.bind:
+            yield bind, SOCK_STREAM
+            yield bind, SOCK_DGRAM
     if settings.redis_clients is not None:
         yield settings.redis_clients.bind, SOCK_STREAM
-    if isinstance(settings.admin.bind, Address):
+    if isinstance(settings.admin.bind, Address):  # Otherwise it is a Unix socket.
         yield settings.admin.bind, SOCK_STREAM
     for listener in settings.listeners:
         yield listener.bind, SOCK_DGRAM if listener.protocol == "udp" else SOCK_STREAM

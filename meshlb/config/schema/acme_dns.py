@@ -1,4 +1,4 @@
-"""The table `[listener.tls.acme.dns]`, and the wildcard names that it allows."""
+"""The table `[listener.tls.acme.dns]`: ACME's DNS-01 challenge, which allows wildcard names."""
 
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
@@ -19,9 +19,11 @@ from meshlb.model import Address
 
 
 def _read_name(raw: Any, directory: Path) -> str:
+    """Parse an entry of `acme.names`: a DNS name, an IP address, or a wildcard (`*.a.com`)."""
     if not (isinstance(raw, str) and raw.startswith("*.")):
         return str(NAME_OR_IP.read(raw, directory))
     domain = NAME_OR_IP.read(raw.removeprefix("*."), directory)
+    # A wildcard cannot cover a whole top-level domain or an IP address.
     if "." not in domain or as_ip(domain) is not None:
         raise ValueError("not a domain")
     return f"*.{domain}"
@@ -30,6 +32,7 @@ def _read_name(raw: Any, directory: Path) -> str:
 ORDERED_NAME: Final = public_kind(
     f'{NAME_OR_IP.allowed}; or "*." and at least two labels', _read_name
 )
+"""The kind of value for a name that a certificate is ordered for."""
 
 
 class AcmeDnsSettings(Table):

@@ -1,4 +1,7 @@
-"""The table `auth` of a route: an external service that authorizes each request."""
+"""The table `auth` of a route: an external service that authorizes each request.
+
+It corresponds to nginx's `auth_request` and Caddy's `forward_auth`.
+"""
 
 from typing import Annotated, Final
 
@@ -18,6 +21,7 @@ from meshlb.model import PoolName
 
 _OWN: Final = "|".join(sorted(OWN_HEADERS))
 
+# Each kind of value below is a regular expression, and its description for errors and the manual.
 _FIELD: Final = public_text(
     rf"(?!(?i:{_OWN})(?:\Z|=)){HEADER_NAME}(?:={HEADER_NAME})?",
     'the name of a header that the proxy does not manage itself, such as "Remote-User", or '
@@ -34,6 +38,8 @@ _SITE: Final = host_text(
     r"(?:[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?",
     'a host with or without a port, such as "login.example"',
 )
+# An optional origin, and then a path. The path cannot begin with `//`, `/\` or `/{target}`, which a
+# browser would take for the address of another host.
 _SIGN_IN: Final = host_text(
     r"(?:(?:https?|\{scheme\})://(?:\{host\}|[A-Za-z0-9._-]{1,253})(?::[0-9]{1,5})?)?"
     rf"/(?![/\\]|\{{target\}})(?:[!#-\[\]-z|~]|{IN_SIGN_IN.pattern}){{0,1023}}",
@@ -100,6 +106,6 @@ class AuthSettings(Table):
 
     @property
     def granted(self) -> tuple[tuple[str, str], ...]:
-        """For each of `fields`, its name for the backend and in the service's response."""
-        named = (field.partition("=") for field in self.fields)
-        return tuple([(name, given or name) for name, _, given in named])
+        """The `fields` as pairs: (name sent to the backend, name in the service's response)."""
+        partitioned = (field.partition("=") for field in self.fields)
+        return tuple([(name, source_name or name) for name, _, source_name in partitioned])

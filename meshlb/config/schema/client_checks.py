@@ -1,6 +1,9 @@
-"""Finds what a listener demands of the clients of a host, by its `tls` and by its sites.
+"""Finds the client certificate (mutual TLS) options that apply to a host on a listener.
 
-Handshakes and requests both ask here, so they cannot disagree. Must not know what the files hold.
+They come from the listener's `tls.hosts`, or else from the host's site (what Kubernetes objects
+configure for it), or else from the listener's `tls` itself. Both the TLS handshake and the routing
+of requests look them up here, so the two cannot disagree. This module must not know the contents of
+the CA files and CRLs.
 """
 
 from pathlib import Path
@@ -10,11 +13,14 @@ from meshlb.config.schema.tls import ClientCheckSettings, TlsSettings
 from meshlb.core.protocols.tls.names_and_tickets import ServerNames
 
 CheckParams = tuple[Path | None, Path | None, str, int]
-"""The options of a `ClientCheckSettings`; hosts with equal ones may share connections."""
+"""The options of a `ClientCheckSettings`: CA file, CRL file, verify mode and verify depth.
+
+Hosts whose options are equal may share a client connection.
+"""
 
 
 def params_of(settings: ClientCheckSettings) -> CheckParams:
-    """Return the options that `settings` have about clients."""
+    """Return the client certificate options of `settings`, as a tuple that can be compared."""
     return (
         settings.client_ca,
         settings.client_crl,
@@ -24,26 +30,33 @@ def params_of(settings: ClientCheckSettings) -> CheckParams:
 
 
 class ChecksByHost:
-    """The demands of one listener. It is false if all hosts have the same."""
+    """The client certificate options of one listener, by host.
+
+    An instance is false if no host has options of its own.
+    """
 
     def __init__(self, tls: TlsSettings, sites: Sites) -> None:
-        """Follow `tls`, and then those of `sites` that have demands of their own."""
+        """Index the options in `tls.hosts`, and those of the `sites` that have their own."""
         self._tls = tls
         self._sites = sites
         self._own = ServerNames({name: host for host in tls.hosts for name in host.names})
-        self.of_sites = {h: s.client_check for h, s in sites.special.items() if s.client_check}
+        self.of_sites = {
+            key: site.client_check for key, site in sites.special.items() if site.client_check
+        }
 
     def __bool__(self) -> bool:
         return bool(self._tls.hosts or self.of_sites)
 
     def find(self, host: bytes) -> ClientCheckSettings:
-        """Return the demands for a host or a server name in lower case, which may be empty."""
+        """Return the options for `host`, a requested host or SNI name in lower case, or empty."""
         name = host.decode("latin-1")
         found: ClientCheckSettings | None = self._own.find(name)
-        if found is None and self.of_sites and (key := self._sites.key_of(name)) is not None:
-            found = self.of_sites.get(key)
+        if found is None and self.of_sites:
+            site_key = self._sites.key_of(name)
+            if site_key is not None:
+                found = self.of_sites.get(site_key)
         return found or self._tls
 
-    def differ(self, one: bytes, other: bytes) -> bool:
-        """Return whether two hosts have different demands."""
-        return params_of(self.find(one)) != params_of(self.find(other))
+    def differ(self, host: bytes, other_host: bytes) -> bool:
+        """Return whether two hosts have different client certificate options."""
+        return params_of(self.find(host)) != params_of(self.find(other_host))

@@ -1,7 +1,14 @@
-"""Declares what an option of a route, a listener or a pool is, and for which protocols.
+"""Attaches metadata to the options of routes, listeners and pools, such as their protocols.
 
-The checks, the warnings, the reference, the admin API, the converters and the plans all read these
-declarations, so that none of them has a list of its own. Must not know any option by name.
+The schema defines such an option with `condition`, `filter_`, `action` or `option_for` in place of
+pydantic's `Field`. For example, this option is only for HTTP listeners, and causes a warning on
+others:
+
+    compress: bool = option_for(HTTP, default=False, elsewhere=Elsewhere.WARNING)
+
+Validation, warnings, the reference manual, the admin API, the importers for other proxies' files
+and the compiler of routes for the C fast path all read these declarations, so none of them needs
+its own list of options. This module must not know any option by name.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +22,7 @@ from pydantic.fields import FieldInfo
 from meshlb.config.schema.table import Table
 from meshlb.records import dataclass
 
+# These are tuples, so that a declaration can add them up: `HTTP + TCP`.
 HTTP: Final = ("http",)
 TCP: Final = ("tcp",)
 UDP: Final = ("udp",)
@@ -23,50 +31,52 @@ ALL_PROTOCOLS: Final = HTTP + TCP + UDP + FORWARD
 """The values of a listener's `protocol`."""
 
 WITH_POOLS: Final = HTTP + TCP + UDP
-"""The protocols whose clients go to a pool."""
+"""The protocols whose clients go to a pool: all but the forward proxy."""
 
 REQUIRED: Final = ...
-"""The default of an option that has none, as pydantic writes it."""
+"""The default that marks an option as required; pydantic uses `...` for that."""
 
 
 class Role(StrEnum):
-    """What an option of a route is."""
+    """The part that an option of a route plays in handling a request."""
 
     CONDITION = auto()
-    """It decides whether the route takes a request."""
+    """The option decides whether the route matches a request."""
     FILTER = auto()
-    """It checks or changes a request or its response, by a module in `proxy/filters/`."""
+    """The option checks or changes a request or its response; see `proxy/filters/`."""
     ACTION = auto()
-    """It decides who responds, by a module in `proxy/actions/`."""
+    """The option decides who responds, such as a pool or the node itself; see `proxy/actions/`."""
 
 
 class Elsewhere(Enum):
-    """What happens to an option on a listener with a protocol that the option is not for.
+    """What happens if an option is set on a listener whose protocol it does not apply to.
 
-    A new option is refused. The milder ways keep the files valid that 0.3.2 accepts.
+    A new option is always declared as `REFUSED`. The more lenient values exist so that files which
+    release 0.3.2 accepts stay valid.
     """
 
     REFUSED = auto()
     REFUSED_IF_ON = auto()
-    """Only `false` and an empty list are accepted."""
+    """The option is refused unless its value is `false` or an empty list."""
     WARNING = auto()
     IGNORED = auto()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Declaration:
-    """What the schema says about an option, apart from its values.
+    """The metadata of an option; its allowed values are in the field's annotation instead.
 
     Attributes:
-        protocols: those of the listeners on which it has an effect.
-        role: what it is to a route; None: it belongs to a listener or a pool.
-        is_detail: it only adjusts the filter or the action of another option.
-        requires: the keys of which a route needs one if it has this option.
-        in_python: a plan has no steps for it, so Python carries all requests that it applies to.
-        elsewhere: what happens to a listener's option with another protocol. A pool's options are
-            then ignored, because listeners of several protocols may share the pool.
-        advice: what to do if it is refused there.
-        not_forward: the reason for which a forward proxy refuses it, whatever `elsewhere` says.
+        protocols: the listener protocols for which the option has an effect.
+        role: the option's part in a route; None for an option of a listener or a pool.
+        is_detail: whether it only adjusts another option, as `redirect_status` does `redirect`.
+        requires: a route with this option must also have at least one of these keys.
+        in_python: whether the C fast path lacks this feature, so that Python has to handle all
+            requests that the option applies to.
+        elsewhere: what happens if a listener with another protocol sets the option. A pool's
+            option is ignored in that case, because listeners of several protocols may share a pool.
+        advice: the end of the error message, if the option is refused for the listener's protocol.
+        not_forward: if not empty, a forward proxy always refuses the option, with this reason.
     """
 
     protocols: tuple[str, ...]
@@ -80,7 +90,10 @@ class Declaration:
 
 
 class _Arguments(TypedDict, total=False):
-    """Arguments of pydantic's `Field` and of `Declaration`; `shown` is the default in words."""
+    """The keyword arguments that all declarations accept, for pydantic's `Field` or `Declaration`.
+
+    `shown` describes the default in words; the manual prints it in place of the default value.
+    """
 
     alias: str
     default_factory: Callable[[], Table]
@@ -101,37 +114,40 @@ class _ProtocolArguments(_Arguments, total=False):
 
 
 def condition(default: object = None, **arguments: Unpack[_RouteArguments]) -> Any:
-    """Return the field of a condition of an HTTP route."""
+    """Return the pydantic field for a route option that decides which requests match."""
     return _field(default, protocols=HTTP, role=Role.CONDITION, **arguments)
 
 
 def filter_(default: object = None, **arguments: Unpack[_RouteArguments]) -> Any:
-    """Return the field of a filter of an HTTP route."""
+    """Return the pydantic field for a route option that checks or changes requests or responses."""
     return _field(default, protocols=HTTP, role=Role.FILTER, **arguments)
 
 
 def action(default: object = None, **arguments: Unpack[_RouteArguments]) -> Any:
-    """Return the field of an action of an HTTP route."""
+    """Return the pydantic field for a route option that decides who responds."""
     return _field(default, protocols=HTTP, role=Role.ACTION, **arguments)
 
 
 def option_for(
     protocols: tuple[str, ...], default: object = None, **arguments: Unpack[_ProtocolArguments]
 ) -> Any:
-    """Return the field of an option of a listener or a pool."""
+    """Return the pydantic field for a listener or pool option that applies to `protocols`."""
     return _field(default, protocols=protocols, **arguments)
 
 
-def _field(default: object, *, shown: str = "", **given: Any) -> Any:
-    of_field: dict[str, Any] = {
-        key: given.pop(key) for key in ("alias", "default_factory", "repr") if key in given
+def _field(default: object, *, shown: str = "", **arguments: Any) -> Any:
+    """Return a pydantic field that carries a `Declaration` in its `json_schema_extra`."""
+    # Take out the arguments of `Field`; the remaining ones are for `Declaration`.
+    field_arguments: dict[str, Any] = {
+        key: arguments.pop(key) for key in ("alias", "default_factory", "repr") if key in arguments
     }
-    if "default_factory" not in of_field:
-        of_field["default"] = default
-    extra: dict[str, Any] = {"declaration": Declaration(**given)}
+    if "default_factory" not in field_arguments:
+        field_arguments["default"] = default
+
+    extra: dict[str, Any] = {"declaration": Declaration(**arguments)}
     if shown:
         extra["shown"] = shown
-    return Field(json_schema_extra=extra, **of_field)
+    return Field(json_schema_extra=extra, **field_arguments)
 
 
 def declaration_of(field: FieldInfo) -> Declaration | None:
@@ -145,7 +161,8 @@ class DeclaredTable(Table):
 
     @classmethod
     def __pydantic_init_subclass__(cls, **_: Any) -> None:
-        has_roles = any(each.role for each in declarations(cls).values())
+        # Only a route's options have roles, and then every one of them needs a role.
+        has_roles = any(declaration.role for declaration in declarations(cls).values())
         for name, field in cls.model_fields.items():
             declared = declaration_of(field)
             if declared is None or (has_roles and declared.role is None):
@@ -155,7 +172,7 @@ class DeclaredTable(Table):
 
 @cache
 def declarations(table: type[Table]) -> Mapping[str, Declaration]:
-    """Return the declarations in `table` by the keys of the file, in the order of the schema."""
+    """Return the declarations of `table`'s options by TOML key, in the order of the schema."""
     return {
         field.alias or name: declared
         for name, field in table.model_fields.items()
@@ -164,20 +181,24 @@ def declarations(table: type[Table]) -> Mapping[str, Declaration]:
 
 
 def keys_with(role: Role, table: type[Table]) -> tuple[str, ...]:
-    """Return the keys of the options that have `role`, without those for details."""
+    """Return the TOML keys of the options with `role`, except those that only adjust another."""
     declared = declarations(table).items()
-    return tuple(key for key, each in declared if each.role is role and not each.is_detail)
+    return tuple(key for key, option in declared if option.role is role and not option.is_detail)
 
 
 def keys_in_use(settings: Table) -> set[str]:
-    """Return the keys of the options that the file gives, unless they are off or empty."""
+    """Return the TOML keys of the options that the file sets, except to false or an empty value."""
     fields = type(settings).model_fields
-    given = settings.model_fields_set
-    return {fields[name].alias or name for name in given if getattr(settings, name)}
+    names_in_file = settings.model_fields_set
+    return {fields[name].alias or name for name in names_in_file if getattr(settings, name)}
 
 
 def options_in_python(settings: Table) -> Iterator[str]:
-    """Yield the options in use that need Python, at any depth; for a listener, without routes."""
+    """Yield the dotted key of each option in use that the C fast path cannot handle.
+
+    It also searches nested tables, but not a listener's routes, which are a `DeclaredTable` of
+    their own.
+    """
     fields = type(settings).model_fields
     for name in sorted(settings.model_fields_set):
         value = getattr(settings, name)
@@ -186,7 +207,10 @@ def options_in_python(settings: Table) -> Iterator[str]:
         declared = declaration_of(field)
         if declared is not None and declared.in_python and value != field.default:
             yield key
-        for part in value if isinstance(value, tuple) else (value,):
-            if not isinstance(part, Table) or isinstance(part, DeclaredTable):
+
+        # Search the option's table, or its list of tables.
+        items = value if isinstance(value, tuple) else (value,)
+        for item in items:
+            if not isinstance(item, Table) or isinstance(item, DeclaredTable):
                 break  # The rest of a list, which may be long, is of the same type.
-            yield from (f"{key}.{inner}" for inner in options_in_python(part))
+            yield from (f"{key}.{inner_key}" for inner_key in options_in_python(item))

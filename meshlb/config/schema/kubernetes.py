@@ -18,6 +18,7 @@ from meshlb.config.values.kinds import (
     whole,
 )
 
+# Most kinds of value below are a regular expression, and a description for errors and the manual.
 _CLASS: Final = public_text(r"[a-z0-9][a-z0-9./-]{0,252}", 'a class of Ingress, such as "nginx"')
 _NAMESPACE: Final = public_text(KUBERNETES_LABEL, 'the name of a namespace, such as "shop"')
 _SERVICE: Final = public_text(
@@ -45,10 +46,11 @@ _GATEWAY: Final = public_text(
 
 
 def _port_range(raw: Any, _: Path) -> str:
-    found = re.fullmatch(r"([0-9]{4,5})-([0-9]{4,5})", str(raw))
-    if found is None or not 1024 <= int(found[1]) <= int(found[2]) <= 65535:
+    """Check a range of unprivileged ports, such as `20000-29999`, and return it as text."""
+    bounds = re.fullmatch(r"([0-9]{4,5})-([0-9]{4,5})", str(raw))
+    if bounds is None or not 1024 <= int(bounds[1]) <= int(bounds[2]) <= 65535:
         raise ValueError("not a range of ports")
-    return found[0]
+    return bounds[0]
 
 
 _PORTS: Final = public_kind('a range within 1024-65535, such as "20000-29999"', _port_range)

@@ -1,4 +1,8 @@
-"""The tables `[[listener]]`: the sockets that accept clients."""
+"""The tables `[[listener]]`: the sockets that accept clients.
+
+Each option of a listener is declared with `option_for`, whose first argument is the protocols that
+the option applies to; see `declarations`.
+"""
 
 from pathlib import Path
 from typing import Annotated, Final, Literal
@@ -41,10 +45,14 @@ from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import Address, PoolName
 
 CONNECTIONS_MAX: Final = 1_000_000
-"""The highest `max_connections`; a process cannot have more descriptors."""
+"""The highest `max_connections`; a process cannot have more file descriptors."""
 
 SCOPE_MARK: Final = "@"
-"""Precedes the scope in the name of a listener. No name in a file can have it."""
+"""The separator in `NAME@SCOPE`, the name of a listener that is generated for a Kubernetes Gateway.
+
+The scope says which sites the listener serves; see `sites`. No name in a file can contain this
+character.
+"""
 
 
 class TimeoutSettings(Table):
@@ -111,6 +119,9 @@ class ParentSettings(Table):
 class ListenerSettings(DeclaredTable):
     """A socket that accepts clients. A node may have several."""
 
+    # In these declarations, `in_python` marks a feature that the C fast path lacks. `elsewhere`
+    # says what happens if a listener with another protocol sets the option; by default it is an
+    # error, whose message ends with `advice`.
     name: Annotated[str, LABEL] = option_for(ALL_PROTOCOLS, REQUIRED)
     """The listener's name in logs and metrics. It must be unique."""
 
@@ -381,7 +392,10 @@ class ListenerSettings(DeclaredTable):
 
     @property
     def scope(self) -> str:
-        """The scope of its sites; only a listener that was made for a Gateway has one."""
+        """The id of the set of Kubernetes sites that this listener serves.
+
+        It is empty, except for a listener that was generated for a Gateway.
+        """
         return self.name.partition(SCOPE_MARK)[2]
 
     @property
@@ -404,21 +418,27 @@ class ListenerSettings(DeclaredTable):
 
     @property
     def splits(self) -> tuple[PoolWeights, ...]:
-        """The splits of the listener itself, of its `sni` rules and of its routes."""
-        found = (self.split, *(sni.split for sni in self.sni), *(r.split for r in self.routes))
-        return tuple(split for split in found if split is not None)
+        """The weighted splits between pools in the listener, its `sni` rules and its routes."""
+        splits = (
+            self.split,
+            *(sni.split for sni in self.sni),
+            *(route.split for route in self.routes),
+        )
+        return tuple(split for split in splits if split is not None)
 
     @property
     def unsplit_pools(self) -> set[PoolName]:
-        """The pools that this listener uses on their own, and not only as one of a split."""
-        names = {self.pool, *(sni.pool for sni in self.sni), *(each.pool for each in self.routes)}
+        """The pools that this listener uses directly, and not only as part of a weighted split."""
+        names = {self.pool, *(sni.pool for sni in self.sni), *(route.pool for route in self.routes)}
         names.update(parent.pool for parent in self.parents)
         names.update(route.auth.pool for route in self.routes if route.auth is not None)
         return {name for name in names if name is not None}
 
     @property
     def login_pools(self) -> frozenset[PoolName]:
-        """The pools that only authorize requests for other pools, and log clients in."""
-        guarded = {pool for route in self.routes if route.auth is not None for pool in route.pools}
-        asked = {route.auth.pool for route in self.routes if route.auth is not None}
-        return frozenset(asked - guarded)
+        """The pools of this listener's `auth` services, except those that are behind `auth` too."""
+        protected_pools = {
+            pool for route in self.routes if route.auth is not None for pool in route.pools
+        }
+        auth_pools = {route.auth.pool for route in self.routes if route.auth is not None}
+        return frozenset(auth_pools - protected_pools)

@@ -1,4 +1,8 @@
-"""The tables `[node]` and `[admin]`: this process and its admin API."""
+"""The tables `[node]` and `[admin]`: this process and its admin API.
+
+In the options' texts, pins are the entries of the stick table, values are the data of Redis
+clients, and a push applies one configuration file on all nodes.
+"""
 
 import socket
 from pathlib import Path
@@ -23,6 +27,7 @@ from meshlb.config.values.kinds import (
 from meshlb.model import Address, NodeName
 
 ADMIN_ADDRESS: Final = Address("127.0.0.1", 7900)
+"""The default address of the admin API."""
 
 
 class BufferSettings(Table):

@@ -1,4 +1,9 @@
-"""The tables `[pool.NAME]`: backends, balancing, stickiness and health checks."""
+"""The tables `[pool.NAME]`: backends, balancing, stickiness and health checks.
+
+In the options' texts, a pin is a stick-table entry, which binds a session key to a backend. A room
+is a session whose key many clients share, such as a document. A finding is a problem that
+`meshlb status` reports.
+"""
 
 from typing import Annotated, ClassVar, Final, Literal
 
@@ -42,8 +47,9 @@ from meshlb.core.protocols.proxy_protocol import ProxyVersion
 from meshlb.model import WEIGHT_MAX, Address, BackendName, PoolName, StickyBy
 
 BACKUPS_MAX: Final = 100
-"""The highest `backup`; nobody needs more tiers."""
+"""The highest tier that a backend's `backup` can have; nobody needs more tiers."""
 
+# Each kind of value below is a regular expression, and its description for errors and the manual.
 _REQUEST_PATH = public_text(
     r"/[!-~]{0,1023}", "a path that begins with `/`, printable ASCII without spaces"
 )
@@ -66,6 +72,7 @@ _COOKIE_PATH = public_text(
 )
 
 FINISH_TIME_S: Final = 30.0
+"""The default of a sticky rule's `finish_time`."""
 _JSON_PATH = public_text(
     r"(?!\$\.)[^.\[\]\s]{1,100}(?:\.[^.\[\]\s]{1,100}){0,15}",
     'the names of nested JSON members, joined by dots, such as "value.sessionId"',
@@ -206,7 +213,7 @@ class StickySettings(Table):
 
     @property
     def kind(self) -> KeyKind:
-        """The description of the rule's `by`."""
+        """The properties of the key source that `by` names, such as its default name."""
         return KINDS[self.by]
 
     @property
@@ -217,17 +224,20 @@ class StickySettings(Table):
 
     @property
     def key_name(self) -> str:
-        """The name to look for; empty for a source that has none."""
+        """The name of the cookie, header or parameter with the key; empty if there is none."""
         return self.name or self.kind.default_name or ""
 
 
 class PersistenceSettings(StickySettings):
     """A rule for the Gateway API's `sessionPersistence`; see `CookieOptions` for the fields."""
 
+    # Whether the cookie's value travels in a header with the rule's name instead.
     is_in_header: bool = False
+    # Whether the cookie restores its pin however long the session has been idle.
     outlives_pin: bool = False
 
 
+# The kinds of value in `old_proxy`, the table that describes the proxy which meshlb replaces.
 _COOKIE_NAME = public_text(
     r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}", "a cookie's name, such as SERVERID"
 )
@@ -493,9 +503,14 @@ class BackendSettings(Table):
 class PoolSettings(DeclaredTable):
     """Backends that serve the same application, and how to choose one."""
 
+    # These two are not options; subclasses override them.
+    # Whether backends may be at loopback addresses that DNS or discovery returns.
     allows_loopback: ClassVar[bool] = True
+    # The status that replaces the usual error, such as 503, if no backend is available.
     refusal_status: ClassVar[int | None] = None
 
+    # `option_for` takes the listener protocols that an option applies to. Its argument `shown` is
+    # the default as the manual describes it.
     balance: Literal["round-robin", "least-connections", "least-sessions", "rendezvous"] = (
         option_for(WITH_POOLS, default="round-robin")
     )
@@ -664,9 +679,11 @@ class RemotePoolSettings(PoolSettings):
 
     allows_loopback: ClassVar[bool] = False
 
+    # If false, clients get no new cookie from this pool; existing cookies are still followed.
     begins_sessions: bool = option_for(WITH_POOLS, default=True)
     """See `CookieOptions.begins_sessions`."""
 
+    # The pools that have the same backends and share sessions, each with its sticky rule's name.
     related: tuple[tuple[PoolName, str], ...] = option_for(WITH_POOLS, default=())
     """See `KeyRule.related`."""
 

@@ -1,4 +1,8 @@
-"""What health checks send and expect: the values of `[pool.NAME.health]`, and its steps."""
+"""What active health checks send and expect.
+
+This module has the kinds of value that `[pool.NAME.health]` uses, and the table for one `step` of a
+send/expect check, like HAProxy's `tcp-check`.
+"""
 
 import re
 from dataclasses import replace
@@ -10,18 +14,20 @@ from meshlb.config.values.kinds import ValueKind, expression, header_values, pub
 from meshlb.core.expressions import expression_of
 
 SENT_BYTES_MAX: Final = 16_384
-"""The longest text of a check; it fits into one datagram, and into one frame of HTTP/2."""
+"""The longest text that a check sends or expects; it fits one datagram, and one HTTP/2 frame."""
 
 
 def status_ranges(statuses: str) -> list[range]:
-    """Return the ranges in a text such as `200-299,302`."""
-    ends = (each.split("-") for each in statuses.split(","))
-    return [range(int(each[0]), int(each[-1]) + 1) for each in ends]
+    """Return the ranges of HTTP statuses in a text such as `200-299,302`."""
+    # A single status has only one bound, which is both its first and its last.
+    all_bounds = (part.split("-") for part in statuses.split(","))
+    return [range(int(bounds[0]), int(bounds[-1]) + 1) for bounds in all_bounds]
 
 
 def _read_statuses(raw: Any, directory: Path) -> str:
-    one = r"[2-5][0-9]{2}(-[2-5][0-9]{2})?"
-    if not re.fullmatch(rf"{one}(, ?{one})*", str(raw)) or not all(status_ranges(str(raw))):
+    item = r"[2-5][0-9]{2}(-[2-5][0-9]{2})?"
+    # A reversed range, such as `299-200`, is empty and therefore false.
+    if not re.fullmatch(rf"{item}(, ?{item})*", str(raw)) or not all(status_ranges(str(raw))):
         raise ValueError("not statuses")
     return str(raw)
 
@@ -33,6 +39,7 @@ def _read_text(raw: Any, directory: Path) -> str:
 
 
 def _read_fields(raw: Any, directory: Path) -> Any:
+    """Parse a probe's request headers, refusing `Host` and placeholders such as `{client}`."""
     fields = header_values().read(raw, directory)
     if any(name.lower() == "host" or re.search(r"\{\w+\}", value) for name, value in fields):
         raise ValueError("Host or a placeholder")

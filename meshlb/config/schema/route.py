@@ -1,4 +1,8 @@
-"""The tables `[[listener.routes]]`: how requests are handled, by host and path."""
+"""The tables `[[listener.routes]]`: how requests are handled, by host and path.
+
+Each option of a route is a condition (which requests match), a filter (which checks or changes
+them) or an action (who responds); see `declarations`.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,6 +52,7 @@ from meshlb.core.expressions import host_expression_of, path_expression_of
 from meshlb.core.protocols.http.error_pages import ErrorPages
 from meshlb.model import PoolName
 
+# Most kinds of value below are a regular expression, and its description for errors and the manual.
 _HOST: Final = host_text(
     r"(?=.{1,253}\Z)(?:[A-Za-z0-9_*-]+(?:\.[A-Za-z0-9_*-]+)*|\[[0-9A-Fa-f:.]+\])",
     'a host name without a port, such as "shop.example", "*.shop.example" or "shop-*"',
@@ -64,6 +69,8 @@ _PLACE: Final = public_text(
 )
 _HOST_REGEX: Final = expression(host_expression_of, r"^shop-\d+\.example$")
 _PATH_REGEX: Final = expression(path_expression_of, r"^/api/v\d+/(.*)")
+# An optional scheme and host, and then an optional path; the text cannot be empty. The path cannot
+# begin with `//` or `/\`, which a browser would take for the address of another host.
 _REDIRECT: Final = host_text(
     r"(?=.)(?:https?://(?:(?:[A-Za-z0-9-]{1,63}\.)?\{host\}|[A-Za-z0-9._-]{1,253}|\[[0-9A-Fa-f:.]+\])(?::[0-9]{1,5})?)?"
     r"(?:/(?![/\\])(?:[!#-\[\]-z|~]|\{[1-9]\}){0,1023}(?:\{query\})?)?",
@@ -76,7 +83,10 @@ _REWRITE: Final = public_text(
     "group of `path_regex`",
 )
 REFUSALS: Final = (400, 403, 404, 410, 421, 429, 451, 500, 501, 502, 503, 504)
-"""Error statuses that need no extra header, and are not about the connection or framing."""
+"""The error statuses that `refuse` allows.
+
+They need no extra header, and are not about the connection or the framing of the message.
+"""
 
 _METHOD: Final = public_text(r"[A-Z][A-Z_-]{0,31}", "a method in upper case, such as POST")
 _ANSWER: Final = text(r"(?s:.{0,65536})", "at most 65,536 characters")
@@ -103,7 +113,7 @@ METRICS: Final = "metrics"
 NO_HEADERS: Final = HeaderFields()
 
 TARGETS: Final = ("pool", "split", "files")
-"""The actions with which a route passes its requests on."""
+"""The actions that pass a request on to a backend or to the file server."""
 
 
 class HeaderSettings(Table):
@@ -178,6 +188,8 @@ class SplitHeaderSettings(HeaderSettings):
     by_pool: tuple[tuple[PoolName, HeaderSettings], ...] = ()
     """The changes that apply instead, once the split has chosen one of these pools."""
 
+    # True if the request headers depend on the chosen pool. The C fast path cannot handle that,
+    # because its compiled route (the plan) completes those headers before it chooses the pool.
     request_by_pool: bool = filter_(default=False, in_python=True)
     """Whether they differ for requests, which a plan completes before it chooses the pool."""
 
@@ -200,7 +212,7 @@ class AnswerSettings(Table):
 
 
 RETRIES_MAX: Final = 5
-"""The most `retries`, each of which adds the whole load again to a pool that is failing."""
+"""The highest `retries`; each retry sends the whole load again to a pool that is failing."""
 
 REQUESTS_MAX: Final = 1_000_000
 """The highest rate limit; it is more than a node can serve in a second."""
@@ -288,7 +300,11 @@ class UnlessSettings(Table):
     """Like the route's `certificate_regex`."""
 
     def __repr_args__(self) -> Iterator[tuple[str | None, Any]]:
-        """Leave out unset newer options: a limit's id has this text, and all releases share it."""
+        """Leave the regex and certificate options out of the `repr` while they are unset.
+
+        The id of a rate limit is derived from this `repr`, and has to be the same in all releases,
+        including those that lack these options.
+        """
         for name, value in super().__repr_args__():
             if value or not str(name).endswith(("_regex", "certificate")):
                 yield name, value
@@ -301,6 +317,9 @@ class RouteSettings(DeclaredTable):
     says [which route wins](routes.md#which-route-wins) if several match.
     """
 
+    # In these declarations, `shown` is the default as the manual describes it. A route that sets
+    # the option needs one of the keys in `requires`. `is_detail` marks an option that only adjusts
+    # another, and `in_python` a feature that the C fast path lacks.
     host: Annotated[str, _HOST] | None = condition(shown="any")
     """The requested host to match; the port is ignored. `*.` matches exactly one label, and `**.`
     one or more. A `*` anywhere else matches any characters, or none, as in `shop-*` or `*.shop.*`.
@@ -642,6 +661,7 @@ class RouteSettings(DeclaredTable):
         return () if self.pool is None else (self.pool,)
 
 
+# The TOML keys of a route's options by role, without those that only adjust another option.
 CONDITIONS: Final = keys_with(Role.CONDITION, RouteSettings)
 FILTERS: Final = keys_with(Role.FILTER, RouteSettings)
 ACTIONS: Final = keys_with(Role.ACTION, RouteSettings)

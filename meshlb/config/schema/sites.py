@@ -1,11 +1,12 @@
-"""Sites: the routes and certificates of hosts that do not come from the file, such as an Ingress.
+"""Holds the routes and certificates that come from Kubernetes instead of the configuration file.
 
-Owns which site a host has. A site is the unit of change: it is never modified, so what was made
-from it stays valid for as long as the settings have the very same object. Must not know where sites
-come from.
+A site is all that Ingress and Gateway objects configure for one host, like a `server` block of
+nginx. This module decides which site matches a requested host, and must not know where sites come
+from. A site is never modified, only replaced. So whatever was built from a site stays valid for as
+long as the settings have the very same object.
 
-A listener serves the sites of one scope. The file's listeners have the empty one. Each port of a
-Gateway with its own address has another one.
+Sites are grouped into scopes, and a listener serves the sites of one scope. The listeners in the
+file have the scope "". Each port of a Gateway with its own address has another scope.
 """
 
 from collections.abc import Iterator, Mapping
@@ -26,28 +27,32 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 _SCOPE_END: Final = " "
+"""The character between the scope and the host in the key of a site."""
 _NAME_CHARACTERS_MAX: Final = 253
-"""The longest name in DNS, and so the longest ending that a wildcard can have."""
+"""The longest name in DNS, and so the longest suffix that a wildcard can have."""
 
 
 @dataclass(frozen=True)
 class Site:
-    """What listeners with `ingress` do for one host.
+    """The routes and certificates that listeners with `ingress` use for one host.
 
     Attributes:
         plain: the routes for clients without TLS, in order.
-        secure: the routes for clients with TLS.
-        certificates: files with a chain and its key, which nobody has checked. Clients get the
-            first usable one that is valid for their name.
-        named_certificates: how many of the first ones are used even if they are not valid for it.
-        passthrough: the pool to which TLS is passed through, in place of `secure`.
-        client_check: what its clients have to present; None: the same as the listener's others.
-        then_plain: the hosts of the same scope whose `plain` routes are tried next, if they exist.
-        then_secure: the same for `secure`.
-        is_excluded: whether a Gateway's listener for HTTPS excludes one of its objects. It then
-            gets neither that listener's certificates nor the secure requests of other sites.
-        has_only_challenges: whether it only answers ACME challenges. For all else, its host has the
-            site that it would have without this one.
+        secure: the routes for clients with TLS, in order.
+        certificates: files that each have a chain and its key, not yet validated. Clients get the
+            first usable certificate that is valid for their SNI name.
+        named_certificates: how many of the first `certificates` may be used even if they are not
+            valid for that name.
+        passthrough: the pool to which TLS is passed through; the TLS routes are then not used.
+        client_check: the host's options for client certificates; None to use the listener's.
+        then_plain: the hosts in the same scope whose plain HTTP routes are tried after this site's.
+            Hosts without a site are skipped.
+        then_secure: the same for clients with TLS.
+        is_excluded: whether a Gateway's HTTPS listener excludes one of the objects that this site
+            is made from. The site then gets neither that listener's certificates nor the HTTPS
+            requests of other sites.
+        has_only_challenges: whether the site only answers ACME challenges. All other requests for
+            its host go to the site that would match if this one did not exist.
     """
 
     plain: tuple[RouteSettings, ...] = ()
@@ -67,59 +72,60 @@ class Site:
 
     @cached_property
     def pools(self) -> frozenset[PoolName]:
-        """All pools that it uses."""
+        """All pools that the site uses."""
         return self.unsplit_pools.union(*(split.pools for split in self.splits))
 
     @cached_property
     def unsplit_pools(self) -> frozenset[PoolName]:
-        """The pools that it uses other than through a split."""
-        named = (self.passthrough, *(route.pool for route in self._routes))
-        return self.asked_pools.union(filter(None, named))
+        """The pools that the site uses directly, rather than through a weighted split."""
+        direct_pools = (self.passthrough, *(route.pool for route in self._routes))
+        return self.asked_pools.union(filter(None, direct_pools))
 
     @cached_property
     def asked_pools(self) -> frozenset[PoolName]:
-        """The pools that authorize its requests."""
+        """The pools of the external `auth` services that authorize the site's requests."""
         return frozenset(route.auth.pool for route in self._routes if route.auth is not None)
 
     @cached_property
     def guarded_pools(self) -> frozenset[PoolName]:
-        """The pools whose requests these authorize."""
+        """The pools of the routes that require authorization by an `auth` service."""
         return frozenset(pool for route in self._routes if route.auth for pool in route.pools)
 
     @cached_property
     def users_files(self) -> frozenset[Path]:
-        """The files with the users whom it admits."""
+        """The `htpasswd` files of the routes that require a login."""
         return frozenset(route.users_file for route in self._routes if route.users_file)
 
     @property
     def guard_files(self) -> frozenset[Path]:
-        """These, and the files of its `client_check`."""
+        """The files that control access: `htpasswd` files, and the CAs and CRLs for clients."""
         check = self.client_check
-        return self.users_files.union(
-            filter(None, (check.client_ca, check.client_crl) if check else ())
-        )
+        tls_files = (check.client_ca, check.client_crl) if check else ()
+        return self.users_files.union(filter(None, tls_files))
 
     @cached_property
     def splits(self) -> tuple[PoolWeights, ...]:
-        """The splits of its routes."""
+        """The weighted splits between pools in the site's routes, without duplicates."""
         return tuple(dict.fromkeys(route.split for route in self._routes if route.split))
 
     @cached_property
     def is_simple(self) -> bool:
-        """Whether it has no logins, splits, `passthrough` or `client_check`, like most sites."""
+        """Whether the site has no logins, splits, TLS passthrough or client certificates."""
+        # Most sites are simple, so code that looks for these features can skip them.
         has_login = self.asked_pools or self.users_files or self.client_check
         return not (has_login or self.splits or self.passthrough)
 
 
 @dataclass(frozen=True, eq=False)
 class Sites:
-    """All sites.
+    """A set of sites, with the look-up of the site that matches a requested host.
 
     Attributes:
-        hosts: the sites by their `site_key`. A host is in lower case; it may have stars, and is
-            empty or `**` for any host.
-        pools: the names of all pools that they use.
-        default_certificate: a file like those of a site, for clients that get no other certificate.
+        hosts: the sites by their `site_key`, which for the scope "" is just the host. A host is in
+            lower case and may contain stars. "" and `**` both match any host.
+        pools: the names of all pools that the sites use.
+        default_certificate: a file with a chain and its key, for clients that get no other
+            certificate.
     """
 
     hosts: Mapping[str, Site] = field(default_factory=dict)
@@ -127,73 +133,92 @@ class Sites:
     default_certificate: Path | None = None
 
     def in_scope(self, scope: str) -> "Sites":
-        """Return the sites of one scope, by their hosts."""
-        return self._scopes.get(scope, NO_SITES) if self._scopes or scope else self
+        """Return the sites of one scope, keyed by their bare hosts."""
+        if self._scopes or scope:
+            return self._scopes.get(scope, NO_SITES)
+        return self  # All sites are in the scope "", which was asked for.
 
     @cached_property
     def _scopes(self) -> Mapping[str, "Sites"]:
-        """The sites of each scope; nothing if all have the empty one."""
+        """The sites by scope; an empty mapping if all of them are in the scope "", as is usual."""
         if _SCOPE_END not in "".join(self.hosts):
             return {}
-        found: dict[str, dict[str, Site]] = {}
+
+        hosts_by_scope: dict[str, dict[str, Site]] = {}
         for key, site in self.hosts.items():
             scope, host = split_key(key)
-            found.setdefault(scope, {})[host] = site
-        scopes = {"": replace(self, hosts=found.pop("", {}))}
-        for scope, hosts in found.items():
+            hosts_by_scope.setdefault(scope, {})[host] = site
+
+        # Only the scope "" keeps the default certificate and the names of all pools.
+        scopes = {"": replace(self, hosts=hosts_by_scope.pop("", {}))}
+        for scope, hosts in hosts_by_scope.items():
             pools = frozenset[PoolName]().union(*(site.pools for site in hosts.values()))
             scopes[scope] = Sites(hosts, pools)
         return scopes
 
     def claims(self, key: str) -> bool:
-        """Return whether a host has a site for more than ACME challenges."""
+        """Return whether there is a site under `key` that serves more than ACME challenges."""
         return key in self.hosts and not self.hosts[key].has_only_challenges
 
     def key_of(self, host: str) -> str | None:
-        """Return the most specific of `hosts` that matches `host`, or None."""
+        """Return the key of the most specific site that matches the requested `host`, or None.
+
+        For `a.example.com` the order is: that exact host, `*.example.com`, patterns such as
+        `a*.example.com`, `**.example.com`, `**.com`, and last the sites for any host.
+        """
         for key in (host, f"*.{host.partition('.')[2]}"):
+            # A requested host that itself contains a star is never an exact match.
             if self.claims(key) and (key != host or "*" not in host):
                 return key
-        asked = host.encode()
-        matching = (key for key, pieces in self._patterns if path_patterns.matches(pieces, asked))
+
+        encoded = host.encode()
+        matching = (key for key, pieces in self._patterns if path_patterns.matches(pieces, encoded))
         broader = (key for key in (*deep_wildcards(host), "", "**") if key in self.hosts)
         return next(chain(matching, broader), None)
 
     def tried_for(self, host: str, *, has_tls: bool) -> Iterator[str]:
-        """Yield the sites whose routes are tried for a request to `host`, in order."""
+        """Yield the keys of the sites whose routes are tried for a request to `host`, in order."""
         if host in self.hosts and not self.claims(host):
-            yield host
+            yield host  # This site only answers ACME challenges; other requests fall through.
         yield from self.tried_at(self.key_of(host), has_tls=has_tls)
 
     def tried_at(self, key: str | None, *, has_tls: bool) -> Iterator[str]:
-        """Yield a result of `key_of`, and then the hosts whose routes are tried after its own."""
+        """Yield the `key` of the best matching site, if any, and then its fallback hosts."""
         if key is None:
             return
         yield key
-        for wide in self.hosts[key].then_secure if has_tls else self.hosts[key].then_plain:
-            if (site := self.hosts.get(wide)) and (site.plain or site.secure):
-                yield wide
+        fallback_hosts = self.hosts[key].then_secure if has_tls else self.hosts[key].then_plain
+        for host in fallback_hosts:
+            site = self.hosts.get(host)
+            if site and (site.plain or site.secure):
+                yield host
 
     def lends_certificates(self, host: str, name: str) -> bool:
-        """Return whether clients that ask for `name` may get the certificates of `host`."""
-        is_of_gateway = host.startswith("**") or f"*{host}" in self.hosts
-        key = self.key_of(name) if is_of_gateway else None
-        return key is None or key == host or not self.hosts[key].is_excluded
+        """Return whether a client with the SNI name `name` may get the certificates of site `host`.
+
+        It may, unless `host` is a Gateway's wildcard and `name` has a more specific site that the
+        Gateway's listener excludes.
+        """
+        # A Gateway's wildcards are written `**.example.com` or `**`. The Ingress host
+        # `*.example.com` is treated as one too, if a Gateway has the same wildcard.
+        is_gateway_wildcard = host.startswith("**") or f"*{host}" in self.hosts
+        best_key = self.key_of(name) if is_gateway_wildcard else None
+        return best_key is None or best_key == host or not self.hosts[best_key].is_excluded
 
     @cached_property
     def _patterns(self) -> list[tuple[str, list[bytes]]]:
-        """The hosts with a star that does not stand for the first labels."""
+        """The hosts such as `shop-*` that are patterns, not wildcards, each split at its stars."""
         keys = sorted(key for key in self.hosts if "*" in key and not _is_wildcard(key))
         return [(key, path_patterns.pieces_of(key.encode())) for key in keys]
 
     @cached_property
     def special(self) -> Mapping[str, Site]:
-        """The sites that are not simple."""
+        """The sites that have logins, splits, TLS passthrough or client certificates, by key."""
         return {host: site for host, site in self.hosts.items() if not site.is_simple}
 
     @property
     def splits(self) -> Iterator[PoolWeights]:
-        """The splits of all sites."""
+        """The weighted splits between pools in all sites."""
         return (split for site in self.special.values() for split in site.splits)
 
 
@@ -212,31 +237,40 @@ def split_key(key: str) -> tuple[str, str]:
 
 
 def deep_wildcards(host: str) -> Iterator[str]:
-    """Yield each host that begins with `**.` and matches `host`, the longest first."""
-    at = max(0, len(host) - _NAME_CHARACTERS_MAX - 2)
-    while (at := host.find(".", at + 1)) > 0:
-        yield f"**{host[at:]}"
+    """Yield each `**.` wildcard that matches `host`: `**.b.com`, then `**.com` for `a.b.com`."""
+    # Skip the dots of an overlong host whose suffixes are too long to be a DNS name.
+    dot_index = max(0, len(host) - _NAME_CHARACTERS_MAX - 2)
+    while (dot_index := host.find(".", dot_index + 1)) > 0:
+        yield f"**{host[dot_index:]}"
 
 
 def _is_wildcard(host: str) -> bool:
-    first, _, rest = host.partition(".")
-    return host == "**" or (first in ("*", "**") and bool(rest) and "*" not in rest)
+    """Return whether `host` is `**`, or has `*` or `**` as its first label and no other star."""
+    first_label, _, domain = host.partition(".")
+    return host == "**" or (first_label in ("*", "**") and bool(domain) and "*" not in domain)
 
 
 def differing(old: Mapping[K, V], new: Mapping[K, V]) -> dict[K, V | None]:
-    """Return the values of `new` that are not the very objects in `old`; None for missing ones."""
-    found: dict[K, V | None] = {key: each for key, each in new.items() if old.get(key) is not each}
-    if len(old) + sum(key not in old for key in found) > len(new):
-        found.update(dict.fromkeys(old.keys() - new.keys()))
-    return found
+    """Return the entries of `new` that were added or replaced, and None for each removed key.
+
+    Values are compared by identity, not by equality.
+    """
+    changes: dict[K, V | None] = {
+        key: value for key, value in new.items() if old.get(key) is not value
+    }
+    # The sizes tell whether any key was removed, which saves comparing all keys if none was.
+    added_count = sum(key not in old for key in changes)
+    if len(old) + added_count > len(new):
+        changes.update(dict.fromkeys(old.keys() - new.keys()))
+    return changes
 
 
 def patched(old: Mapping[K, V], changes: Mapping[K, V | None]) -> dict[K, V]:
-    """Return a copy of `old` with `changes`; the inverse of `differing`."""
+    """Return a copy of `old` with `changes` applied; a value of None removes its key."""
     new = dict(old)
-    for key, each in changes.items():
-        if each is None:
+    for key, value in changes.items():
+        if value is None:
             new.pop(key, None)
         else:
-            new[key] = each
+            new[key] = value
     return new

@@ -1,4 +1,4 @@
-"""The base class of all tables: frozen, without unknown keys, and with documented fields."""
+"""The base class of all TOML tables in the schema, and helpers for defining their options."""
 
 import hashlib
 import os
@@ -14,8 +14,10 @@ LABEL_CHARACTERS_MAX: Final = 63
 LABEL = public_text(
     r"[A-Za-z0-9._-]{1,63}", "1 to 63 characters, each a letter, a digit, or one of `.`, `_`, `-`"
 )
+"""The kind of value for names, such as that of a listener, a pool or a backend."""
 
-# No plugin may affect the settings, and looking for plugins reads the metadata of every package.
+# No pydantic plugin may affect the settings. Looking for plugins is also slow, because it reads the
+# metadata of every installed package.
 os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
 
@@ -30,13 +32,17 @@ class Table(BaseModel):
 
 
 def shortened(name: str) -> str:
-    """Return `name`, or if it is too long for a `LABEL`, its beginning and a digest."""
+    """Return `name`, or if it is too long for a `LABEL`, its beginning followed by its hash."""
     if len(name) <= LABEL_CHARACTERS_MAX:
         return name
     digest = hashlib.blake2b(name.encode(), digest_size=8).hexdigest()
     return f"{name[: LABEL_CHARACTERS_MAX - 1 - len(digest)]}-{digest}"
 
 
-def unset(shown: str) -> Any:
-    """Return the field of an optional value; the reference prints `shown` as its default."""
-    return Field(default=None, json_schema_extra={"shown": shown})
+def unset(default_text: str) -> Any:
+    """Return the pydantic field for an option whose default is None.
+
+    The argument says what applies while the option is not set, such as "the system's CAs". The
+    manual prints it as the default.
+    """
+    return Field(default=None, json_schema_extra={"shown": default_text})

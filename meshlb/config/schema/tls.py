@@ -1,4 +1,4 @@
-"""The tables `tls` of listeners and pools, and `[[listener.sni]]`."""
+"""The `tls` tables of listeners, pools and the admin and Redis ports, and `[[listener.sni]]`."""
 
 import hashlib
 from collections.abc import Sequence
@@ -27,6 +27,7 @@ from meshlb.model import PoolName
 VERIFY_DEPTH_MAX: Final = 100
 """The most intermediate CAs that OpenSSL accepts by default."""
 
+# Each kind of value below is a regular expression, and its description for errors and the manual.
 _SERVER_NAME: Final = host_text(
     rf"(?=.{{1,{DNS_NAME_BYTES_MAX}}}\Z)(?:{DNS_NAME})", 'a DNS name, such as "app.example.com"'
 )
@@ -49,6 +50,7 @@ _CONTACT: Final = text(r"[!-~]+@[!-~]+", 'an e-mail address, such as "ops@shop.e
 _KEY_ID: Final = text(r"[ -~]{1,200}", "printable ASCII characters")
 
 IDENT_BYTES: Final = 16
+"""The length of the hash that identifies an ACME certificate by its CA and its names."""
 
 
 class AcmeSettings(Table):
@@ -107,7 +109,7 @@ class AcmeSettings(Table):
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """The names, normalised and sorted."""
+        """The `names` in lower case, or as canonical IP addresses; sorted, without duplicates."""
         return tuple(sorted({str(as_ip(name) or name.lower()) for name in self.names}))
 
     @property
@@ -116,9 +118,9 @@ class AcmeSettings(Table):
         return self.ident_of(self.hosts)
 
     def ident_of(self, hosts: Sequence[str]) -> bytes:
-        """Return such an identifier for a certificate that has only `hosts`."""
-        meant = "\n".join((self.directory, *hosts)).encode()
-        return hashlib.blake2b(meant, digest_size=IDENT_BYTES).digest()
+        """Return the identifier of a certificate from this table's CA that has only `hosts`."""
+        ca_and_hosts = "\n".join((self.directory, *hosts)).encode()
+        return hashlib.blake2b(ca_and_hosts, digest_size=IDENT_BYTES).digest()
 
 
 class CertificateSettings(Table):
@@ -218,11 +220,11 @@ class TlsSettings(ClientCheckSettings):
 
     @property
     def pairs(self) -> tuple[CertificateSettings, ...]:
-        """All certificates that come from files, the default one first."""
+        """All certificates that come from files, each with its key; the default one is first."""
         if self.cert is None or self.key is None:
             return self.certificates
-        own = CertificateSettings.model_construct(cert=self.cert, key=self.key)
-        return (own, *self.certificates)
+        default = CertificateSettings.model_construct(cert=self.cert, key=self.key)
+        return (default, *self.certificates)
 
 
 class PortTlsSettings(ClientCheckSettings):
@@ -278,7 +280,8 @@ class PoolTlsSettings(Table):
     """The server name to send (SNI), which the backend's certificate must match. Set it if a
     backend's `address` is an IP address but its certificate has a DNS name."""
 
-    # The name of an Ingress's pool has a digest of this table's text, which must not change.
+    # The name of an Ingress's pool contains a hash of this table's `repr`, which must stay the same
+    # across releases. That is why the next two options have `repr=False`.
     use_request_host: Annotated[bool, FLAG] = option_for(
         HTTP, default=False, repr=False, in_python=True
     )

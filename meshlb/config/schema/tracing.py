@@ -1,4 +1,4 @@
-"""The tables of a listener that say which requests are logged and traced."""
+"""The tables `access_log_only` and `tracing`, which say which requests are logged and traced."""
 
 from typing import Annotated, Literal
 

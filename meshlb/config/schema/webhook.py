@@ -1,4 +1,7 @@
-"""The table `[webhook]`."""
+"""The table `[webhook]`: notifications, by HTTP or by mail, about findings.
+
+A finding is a problem that `meshlb status` reports.
+"""
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -18,9 +21,14 @@ _MAIL_URL: Final = (
     rf"(?:smtp://|smtp(?:s|\+starttls)://(?:[^\s/@?#\[\]]{{1,512}}@)?){_HOST}"
     rf"/?\?(?:{_FROM}&{_TO}|{_TO}&{_FROM})"
 )
-"""It names the recipients, so that a pushed `url_file` cannot use another program's mail login."""
+"""The pattern of a URL for mail, such as `smtp://HOST?from=ADDRESS&to=ADDRESS`.
+
+The recipients are required in the URL itself. So a configuration that is pushed to the cluster
+cannot point `url_file` at another program's mail login and use it.
+"""
 
 URL: Final = f"{_HTTP_URL}|{_MAIL_URL}"
+# These URLs may contain credentials, so their kind is `text`, which logs and reports do not show.
 SECRET_URL = text(_HTTP_URL, "a URL that begins with http:// or https://")
 RECEIVER = text(
     URL,
@@ -89,7 +97,7 @@ class WebhookSettings(Table):
     """A monitor that gets the heartbeat as a GET, in place of the receiver. It is a secret too."""
 
     def mail_conflict(self, url: str) -> str:
-        """Return what is wrong with the other options, if `url` is one for mail."""
+        """Return why the other options do not fit a mail `url`; empty if they do, or for HTTP."""
         if not url.startswith("smtp"):
             return ""
         if self.format != "meshlb" or self.authorization_file:
