@@ -1,8 +1,10 @@
-"""The admin API as an ASGI application, made of the functions in `meshlb.admin.routes`.
+"""The admin API as an ASGI application, made of the handlers in `meshlb.admin.routes`.
 
-Around each route, this module checks the token's role, writes a change to the `audit_log`,
-has the nodes confirm it (`confirming`), and encodes the response as JSON.
+This module does what all routes have in common. It checks the role of the request's token, calls
+the handler, and encodes its result as JSON. If the request changes something, it also writes that
+to the audit log (`audit_log`), and asks the nodes whether they have applied it (`confirming`).
 
+A view is a dataclass from `meshlb.views`, whose fields are those of a JSON object in a response.
 docs/admin-api.md and docs/openapi.json describe the API for its users.
 """
 
@@ -63,16 +65,20 @@ SUBJECTS: Final = (
 )
 
 ROUTES: Final = tuple(
-    each for subject in SUBJECTS for each in vars(subject).values() if isinstance(each, AdminRoute)
+    attribute
+    for module in SUBJECTS
+    for attribute in vars(module).values()
+    if isinstance(attribute, AdminRoute)
 )
 
 PIECES_PER_TURN: Final = 200
-"""Parts of a response to encode before other tasks of the node get their turn."""
+"""How many pieces of a response are encoded before other tasks of the node may run."""
 
 CLIENT_GONE: Final = 499
 """The status for a client that has disconnected, as in nginx's log. No client receives it."""
 
 CODES: Final = {404: "not_found", 405: "method_not_allowed"}
+"""The API's `code` for each error that Starlette's router raises."""
 
 PLAIN: Final = frozenset((str, int, float, bool, type(None), BackendState))
 
@@ -83,13 +89,18 @@ log = structlog.get_logger(__name__)
 
 def build_app(parts: AdminParts) -> Starlette:
     """Return the API of a node as an ASGI application."""
-    paths: dict[str, dict[str, AdminRoute]] = {}
-    for each in ROUTES:
-        paths.setdefault(each.path, {})[each.method] = each
+    routes_by_path: dict[str, dict[str, AdminRoute]] = {}
+    for route in ROUTES:
+        routes_by_path.setdefault(route.path, {})[route.method] = route
     return Starlette(
         routes=[
-            Route(path, partial(_respond, parts, methods), methods=list(methods), name=path)
-            for path, methods in paths.items()
+            Route(
+                path,
+                partial(_respond, parts, routes_by_method),
+                methods=list(routes_by_method),
+                name=path,
+            )
+            for path, routes_by_method in routes_by_path.items()
         ],
         exception_handlers={
             AdminError: _on_admin_error,
@@ -100,80 +111,98 @@ def build_app(parts: AdminParts) -> Starlette:
 
 
 async def _respond(
-    parts: AdminParts, methods: Mapping[str, AdminRoute], request: Request
+    parts: AdminParts, routes_by_method: Mapping[str, AdminRoute], request: Request
 ) -> Response:
-    route = methods["GET" if request.method == "HEAD" else request.method]
+    """Answer a request; `routes_by_method` has the routes of its path."""
+    route = routes_by_method["GET" if request.method == "HEAD" else request.method]
     if (token := token_of(request.scope)) is not None:
         route.check_role(token)
+    # During a lockdown, the cluster still accepts secrets that are known to be stolen. A node
+    # without a cluster has no `keys`.
     if not route.in_lockdown and parts.mesh.keys is not None:
         parts.mesh.keys.refuse_in_lockdown()
-    answer = partial(_answer, route, Call(parts, request))
-    response = await (_while_wanted(request, answer) if request.method == "GET" else answer())
+
+    make_response = partial(_answer, route, Call(parts, request))
+    if request.method == "GET":
+        response = await _while_wanted(request, make_response)
+    else:
+        response = await make_response()
     if token is not None:
+        # The dashboard hides its buttons if the token may only read.
         response.headers["Meshlb-Role"] = token.role
     return response
 
 
 async def _answer(route: AdminRoute, call: Call) -> Response:
-    if route.confirm is None:
-        answer = await route.handler(call)
+    """Call the route's handler, with the audit entry and the confirmation that it declares."""
+    if route.confirm is None:  # A GET, which changes nothing.
+        result = await route.handler(call)
     elif route.confirm.exempt:
-        answer = await _logged(route, call)
+        result = await _logged(route, call)
     else:
-        answer = await _confirmed(route, call, route.confirm)
-    return answer if isinstance(answer, Response) else await _json(answer, status=call.status)
+        result = await _confirmed(route, call, route.confirm)
+    return result if isinstance(result, Response) else await _json(result, status=call.status)
 
 
 async def _logged(route: AdminRoute, call: Call) -> object:
-    """Carry out a command, and log who has given it."""
-    token = token_of(call.request.scope)  # The caller may be gone afterwards.
-    by = f"token {token.name} ({caller()})" if token and token.name else caller()
-    answer = await route.handler(call)
+    """Call the route's handler, and return its result; log the request and who has sent it."""
+    # Identify the caller first, because it may disconnect while the handler runs.
+    token = token_of(call.request.scope)
+    verified_caller = f"token {token.name} ({caller()})" if token and token.name else caller()
+
+    result = await route.handler(call)
+
+    # A long command sends many requests as its steps, and they would flood the log. But a step
+    # that a caller can send without any logged request before it is logged now and then.
     if not route.is_step:
-        call.parts.audit_log.note(call.request, call.parsed_body, by)
-    elif route.role is EVERYTHING or route.stands_alone:  # These need no earlier request.
-        call.parts.audit_log.note_page(call.request, token.name if token else "", by)
-    return answer
+        call.parts.audit_log.note(call.request, call.parsed_body, verified_caller)
+    elif route.role is EVERYTHING or route.stands_alone:
+        call.parts.audit_log.note_page(call.request, token.name if token else "", verified_caller)
+    return result
 
 
-async def _confirmed(route: AdminRoute, call: Call, change: Change) -> dict[str, object]:
-    """Carry out a command; add to its response the nodes that have applied it, and warnings."""
+async def _confirmed(route: AdminRoute, call: Call, policy: Change) -> dict[str, object]:
+    """Make a change; add to the handler's result the nodes that have applied it, and warnings."""
     confirmations = call.parts.confirmations
     before = confirmations.before_change()
-    answer = _fields(await _logged(route, call))
-    named = call.path.get("pool", call.path.get("split", ""))
-    scope = consequences.EVERYTHING if change.affects_all_pools else named
+    result = _fields(await _logged(route, call))
+
+    # Unless the handler has set its own query, the nodes check which pools have no backend left.
+    pool_or_split = call.path.get("pool", call.path.get("split", ""))
+    scope = consequences.EVERYTHING if policy.affects_all_pools else pool_or_split
     change_query = call.change_query or ChangeQuery(scope)
-    return {**answer, **await confirmations.of_change(change_query, before, answer, change)}
+    return {**result, **await confirmations.of_change(change_query, before, result, policy)}
 
 
-async def _while_wanted(request: Request, answer: Callable[[], Awaitable[Response]]) -> Response:
+async def _while_wanted(
+    request: Request, make_response: Callable[[], Awaitable[Response]]
+) -> Response:
     """Return the response to a GET request; stop computing it when the client disconnects."""
-    made: Response | None = None
+    response: Response | None = None
     failure: Exception | None = None
 
-    async def watch() -> None:
+    async def watch_for_disconnect() -> None:
         while (await request.receive())["type"] != "http.disconnect":
             pass
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(watch)
+        nursery.start_soon(watch_for_disconnect)
         try:
-            made = await answer()
-        except (
-            Exception
-        ) as error:  # Raised below, outside of the nursery, which would put it in a group.
+            response = await make_response()
+        except Exception as error:
+            # Raise it only after the nursery, which would wrap it in an exception group.
             failure = error
         nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure
-    return made or Response(status_code=CLIENT_GONE)
+    return response or Response(status_code=CLIENT_GONE)
 
 
-async def _json(answer: Any, *, status: int) -> Response:
+async def _json(result: Any, *, status: int) -> Response:
+    """Encode `result` as a JSON response, and let other tasks run while a large one is encoded."""
     pieces = []
-    for count, piece in enumerate(_pieces(answer), 1):
+    for count, piece in enumerate(_pieces(result), 1):
         pieces.append(piece)
         if count % PIECES_PER_TURN == 0:
             await trio.lowlevel.checkpoint()
@@ -186,7 +215,7 @@ async def _json(answer: Any, *, status: int) -> Response:
 
 
 def _fields(value: Any) -> Any:
-    """Return the fields of a view by name, and any other value as it is."""
+    """Return the fields of a view as a dict, without copying them, and any other value as it is."""
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     return value
@@ -195,22 +224,23 @@ def _fields(value: Any) -> Any:
 def _pieces(value: Any) -> Iterator[str]:
     """Yield the JSON of a view, dict or list in pieces, each with at most one level of nesting."""
     if isinstance(value, tuple | list):
-        between = "["
+        separator = "["
         for item in value:
-            yield between
+            yield separator
             yield from _pieces(item)
-            between = ","
+            separator = ","
         yield "]" if value else "[]"
         return
-    named = _fields(value)
-    if not isinstance(named, dict) or all(type(item) in PLAIN for item in named.values()):
-        yield _encode(named)
+    fields = _fields(value)
+    # A scalar, or an object that has only scalars, is encoded in one piece.
+    if not isinstance(fields, dict) or all(type(item) in PLAIN for item in fields.values()):
+        yield _encode(fields)
         return
-    between = "{"
-    for name, item in named.items():
-        yield f"{between}{_encode(name)}:"
+    separator = "{"
+    for name, item in fields.items():
+        yield f"{separator}{_encode(name)}:"
         yield from _pieces(item)
-        between = ","
+        separator = ","
     yield "}"
 
 

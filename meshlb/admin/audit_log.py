@@ -1,6 +1,6 @@
 """The audit log: every node logs each change through the admin API, and who sent it.
 
-Queries and most of a body are left out, as they may hold session keys and secrets.
+The query string and most of the body are left out, as they may hold session keys and secrets.
 
 Spec: protocol/spec/broadcast.md, B73.
 """
@@ -18,19 +18,23 @@ from meshlb.text.terminal import legible
 from meshlb.wire.topics import Topic
 
 PUBLIC_KEYS: Final = ("state", "weight", "weights", "for_s", "credential", "finish")
+"""The fields of a JSON body that hold no secrets, and are logged with their values."""
 CHARACTERS_MAX: Final = 300
 """The longest text of a request that is logged, since the caller chooses it."""
 
 PAGES_QUIET_S: Final = 60.0
-"""For how long further pages of a backup or a restore are not logged."""
+"""For how long further steps of a command, such as the pages of a backup, are not logged."""
 
 
 class GivenOrder(NamedTuple):
-    """An audit entry. `by` is the verified caller, and `claims` its self-declared identity."""
+    """One line of the audit log, as it is sent to the other members."""
 
     order: str
+    """The request: its method, its path, and the body's fields that are safe to log."""
     by: str
+    """The caller, as identified by its token or by the kernel."""
     claims: str
+    """Who the caller says it is, in the parameter `by` or in X-Forwarded-For; not verified."""
 
 
 AUDIT_ENTRIES: Final = Topic("orders", GivenOrder, in_lockdown=True)
@@ -44,25 +48,32 @@ class AuditLog:
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
         self._quiet_until: dict[tuple[str, str | None], float] = {}
+        """When the next step may be logged, by the path and the name of the token."""
         mesh.broadcasts.handle(AUDIT_ENTRIES, _log)
 
-    def note(self, request: Request, body: Mapping[str, object], by: str) -> None:
-        """Log a request that has been carried out, and tell the members."""
-        values = (f"{key}={body[key]}" for key in PUBLIC_KEYS if key in body)
-        text = " ".join((request.method, request.scope["path"], *values))
-        claims = request.query_params.get("by") or request.headers.get("x-forwarded-for", "")
-        entry = GivenOrder(*(legible(it)[:CHARACTERS_MAX] for it in (text, by, claims)))
+    def note(self, request: Request, body: Mapping[str, object], verified_caller: str) -> None:
+        """Log a request that has been carried out, and send the entry to the other members."""
+        body_fields = (f"{key}={body[key]}" for key in PUBLIC_KEYS if key in body)
+        summary = " ".join((request.method, request.scope["path"], *body_fields))
+        claimed_caller = request.query_params.get("by") or request.headers.get(
+            "x-forwarded-for", ""
+        )
+        entry = GivenOrder(
+            *(legible(text)[:CHARACTERS_MAX] for text in (summary, verified_caller, claimed_caller))
+        )
         _log(self._mesh.name, entry)
         self._mesh.best_effort.post(AUDIT_ENTRIES, entry)
 
-    def note_page(self, request: Request, token_name: str | None, by: str) -> None:
+    def note_page(self, request: Request, token_name: str | None, verified_caller: str) -> None:
         """Log a step of a backup, restore or rebalance, once a minute per token and path."""
         key = (request.scope["path"], token_name)
         now = time.monotonic()
-        self._quiet_until = {each: end for each, end in self._quiet_until.items() if end > now}
+        self._quiet_until = {
+            other_key: until for other_key, until in self._quiet_until.items() if until > now
+        }
         if key not in self._quiet_until:
             self._quiet_until[key] = now + PAGES_QUIET_S
-            self.note(request, {}, by)
+            self.note(request, {}, verified_caller)
 
 
 def _log(node: NodeName, entry: GivenOrder) -> None:

@@ -1,4 +1,4 @@
-"""One request to the admin API, and the parameters that several routes share."""
+"""Gives a route's handler its request, and parses the parameters that several routes share."""
 
 import json
 from contextlib import aclosing
@@ -16,18 +16,24 @@ from meshlb.upstream.pool import Pool
 
 LIMIT_DEFAULT: Final = 100
 LIMIT_MAX: Final = 1_000
+"""The most items that a request may ask for with the parameter `limit`."""
+
 BODY_BYTES_MAX: Final = 4_096
-"""Limits of a request: the number of items to list, and the length of a body."""
+"""The size limit of a JSON body."""
 
 
 class Call:
-    """The argument of a route's function. Its methods raise `AdminError` for bad input.
+    """One request, as the argument of a route's handler.
+
+    Its methods raise `AdminError` for bad input.
 
     Attributes:
+        parts: the node's components; the four that routes use most are also attributes here.
         path: the parameters in the path, by name.
-        parsed_body: the result of `body`, for the audit log.
-        status: the HTTP status of the answer; a route may set it.
-        change_query: what the nodes have to confirm; a route sets it if its path does not say that.
+        parsed_body: the JSON body once it has been parsed, for the audit log.
+        status: the HTTP status of the response; a handler may set it.
+        change_query: what the nodes have to confirm after a change. A handler sets it if the pool
+            or split in the path does not say that.
     """
 
     def __init__(self, parts: AdminParts, request: Request) -> None:
@@ -54,13 +60,13 @@ class Call:
 
     def flag(self, name: str) -> bool:
         """Return whether a parameter of the query is `true`."""
-        given = self.query.get(name, "false")
-        if given not in ("true", "false"):
+        value = self.query.get(name, "false")
+        if value not in ("true", "false"):
             raise bad_request(f"`{name}` must be `true` or `false`")
-        return given == "true"
+        return value == "true"
 
     def match(self) -> str:
-        """Return the text, in lower case, that the items of a list have to contain."""
+        """Return the parameter `match` in lower case: text that listed items must contain."""
         return self.query.get("match", "").lower()
 
     def limit(self) -> int | None:

@@ -14,20 +14,21 @@ CONNECTION: Final[ContextVar[SocketType]] = ContextVar("admin connection")
 """The connection whose request the current task handles."""
 
 _CREDENTIALS: Final = struct.Struct("iII")
+"""Linux's `struct ucred`: the pid, uid and gid of the peer of a Unix socket."""
 
 
 def caller() -> str:
-    """Return the local user who has sent the current request, or else the address."""
+    """Return "user NAME" for the local sender of the current request, or else "address IP"."""
     try:
         sock = CONNECTION.get()
         if sock.family == socket.AF_UNIX:
-            peer = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            return _user(_CREDENTIALS.unpack(peer)[1])
-        client = sock.getpeername()[:2]
-        uid = user_of(client, sock.getsockname()[:2])
-    except (LookupError, OSError):
+            ucred = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            return _user(_CREDENTIALS.unpack(ucred)[1])
+        client_address = sock.getpeername()[:2]
+        uid = user_of(client_address, sock.getsockname()[:2])
+    except (LookupError, OSError):  # This task has no connection, or its client has gone.
         return "an unknown caller"
-    return f"address {client[0]}" if uid is None else _user(uid)
+    return f"address {client_address[0]}" if uid is None else _user(uid)
 
 
 def _user(uid: int) -> str:

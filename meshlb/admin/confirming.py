@@ -1,8 +1,12 @@
 """Finds out, after a command, whether its change is in force at every node and worker.
 
 Suppose a script runs `meshlb drain web1`, but one worker has not applied the drain yet. So that the
-script can tell, the admin API asks all nodes before it responds, and lists those that lag behind,
-with warnings from `consequences`. In the same way, it can have all nodes probe a backend.
+script can tell, the admin API asks all nodes before it responds, and lists those that lag behind.
+It also adds the warnings from `consequences`. In the same way, it can have all nodes probe a
+backend.
+
+An override is a state or weight that a command has set, and that takes precedence over the
+configuration. A split divides a route's new sessions between pools.
 
 Spec: protocol/spec/broadcast.md, B44 to B46.
 """
@@ -31,24 +35,27 @@ TRAVEL_S: Final = 1.5
 POLL_S: Final = 0.02
 
 WARNINGS_MAX: Final = 6
+"""The most warnings that a node reports, so that they fit into one message."""
+
 SENTENCE_BYTES_MAX: Final = 500
-"""A node reports at most so many sentences of this length, so that they fit one message."""
+"""The size limit of each warning, and of the reason why a probe has failed."""
 
 
 class Change(NamedTuple):
-    """How the requests to a route are confirmed."""
+    """Says whether and how the nodes confirm that they have applied the change of a route."""
 
     is_local: bool = False
-    """Whether only the node that is asked changes."""
+    """Whether only the node that gets the request changes, so that no other node is asked."""
     affects_all_pools: bool = False
     """Whether the change may affect pools other than the pool or split in the URL's path."""
     drains_node: bool = False
-    """Whether it drains this node; then the others are only asked if they still take clients."""
+    """Whether the change drains this node; the others are then only asked if they take clients."""
     exempt: str = ""
-    """Why no confirmation follows; empty if one does."""
+    """The reason why this route needs no confirmation; empty if it needs one."""
 
 
 BY_ALL_NODES: Final = Change()
+"""The default policy: all nodes are asked whether they have applied the change."""
 
 
 class ChangeQuery(NamedTuple):
@@ -57,9 +64,11 @@ class ChangeQuery(NamedTuple):
     scope: str = ""
     """The pool or split that may have lost its backends, or `consequences.EVERYTHING`."""
     forgotten: str = ""
+    """The member that `meshlb forget` has removed, and which has to show as left; or empty."""
     unpinned: tuple[SessionKey, ...] = ()
+    """The session key whose pin (stick-table entry) has been removed; there is at most one."""
     epoch: int = 0
-    """The epoch of the removed pin, whose key is the only item of `unpinned`."""
+    """The epoch (version) of the removed pin. A pin with a higher one was made afterwards."""
 
 
 class ChangeReport(NamedTuple):
@@ -68,6 +77,7 @@ class ChangeReport(NamedTuple):
     doubt: str
     """Why the change may not be in force at the node; empty if it is."""
     is_drained: bool
+    """Whether an operator has drained the node."""
     warnings: tuple[str, ...]
 
 
@@ -135,23 +145,31 @@ class Confirmations:
             nursery.start_soon(self._changes.run)
             nursery.start_soon(self._probes.run)
 
-    async def of_health(self, backend: BackendId, ignored: Collection[str]) -> ProbeResults:
-        """Have every node probe a backend now, whatever its state, and return the results."""
-        timeout_s = self._serving.plane.pools[backend[0]].settings.health.timeout_s
-        found = await self._probes.ask(
-            ProbeQuery(*backend), timeout_s=2 * timeout_s + TRAVEL_S, ignored=ignored
+    async def of_health(self, backend_id: BackendId, ignored: Collection[str]) -> ProbeResults:
+        """Have every node probe a backend now, whatever its state, and return the results.
+
+        The nodes in `ignored` are not asked, and not listed as missing.
+        """
+        timeout_s = self._serving.plane.pools[backend_id[0]].settings.health.timeout_s
+        replies = await self._probes.ask(
+            ProbeQuery(*backend_id), timeout_s=2 * timeout_s + TRAVEL_S, ignored=ignored
         )
-        missing = {name: why for name, why in found.missing.items() if name not in ignored}
-        is_silent = any(m.is_live and m.name in missing for m in self._mesh.proxies())
+        missing = {name: why for name, why in replies.missing.items() if name not in ignored}
+        is_live_node_missing = any(
+            member.is_live and member.name in missing for member in self._mesh.proxies()
+        )
         return {
-            "passed": not (is_silent or any(found.answers.values())),
-            "nodes": found.answers,
+            # A node's answer is the fault that it has found, so an empty one means success.
+            "passed": not (is_live_node_missing or any(replies.answers.values())),
+            "nodes": replies.answers,
             "missing": missing,
-            "older": found.older,
+            "older": replies.older,
         }
 
     async def _probe(self, query: ProbeQuery) -> str:
-        plane, backend = self._serving.plane, self._serving.backend(*query)
+        """Probe a backend from this node; return why that has failed, or "" if it has passed."""
+        plane = self._serving.plane
+        backend = self._serving.backend(*query)
         if backend is None:
             return "it is not configured"
         fault = await plane.backend_watch.probe_now(backend, plane.pools[query.pool])
@@ -166,103 +184,143 @@ class Confirmations:
         self,
         query: ChangeQuery,
         before: StateBefore,
-        answer: Mapping[str, Any],
-        change: Change,
+        result: Mapping[str, Any],
+        policy: Change,
     ) -> Confirmation | Warnings:
-        """Return the fields to add to the `answer` of a command that has changed something."""
+        """Ask the nodes whether they have applied a change, and return the fields that say so.
+
+        Args:
+            query: what each node has to check.
+            before: the snapshot from before the change.
+            result: the handler's result, to which the caller adds the returned fields.
+            policy: the route's policy.
+        """
         unconfirmed: dict[NodeName, str] = {}
-        carried = await self._carry_over(before.overrides) if change.affects_all_pools else []
-        if change.is_local:
+        carry_over_notes = (
+            await self._carry_over(before.overrides) if policy.affects_all_pools else []
+        )
+
+        if policy.is_local:
             reports = {self._mesh.name: await self._check(query)}
-            older: Collection[NodeName] = ()
+            too_old_nodes: Collection[NodeName] = ()
         else:
-            late = answer.get("waiting_for", ())  # The command has waited for them already.
-            timeout_s = TRAVEL_S + (0 if change.drains_node else CAUGHT_UP_S_MAX)
-            found = await self._changes.ask(query, timeout_s=timeout_s, ignored=late)
-            reports = found.answers
-            unconfirmed = found.missing
-            older = found.older
-            for name in (unconfirmed.keys() & late) - unreachable_nodes(self._mesh).keys():
+            late_nodes = result.get("waiting_for", ())  # The command has waited for them already.
+            timeout_s = TRAVEL_S + (0 if policy.drains_node else CAUGHT_UP_S_MAX)
+            replies = await self._changes.ask(query, timeout_s=timeout_s, ignored=late_nodes)
+            reports = replies.answers
+            unconfirmed = replies.missing
+            too_old_nodes = replies.older
+            # The late nodes were not asked, so "it does not answer" would be the wrong reason.
+            for name in (unconfirmed.keys() & late_nodes) - unreachable_nodes(self._mesh).keys():
                 unconfirmed[name] = "it is late; its disk or network may be slow"
-        unconfirmed |= {name: each.doubt for name, each in reports.items() if each.doubt}
-        warnings = [*_merged(reports), *carried, *self._of_overrides(before, answer)]
-        if change.drains_node:
+
+        # Some nodes may have answered that they have not applied the change yet.
+        unconfirmed |= {name: report.doubt for name, report in reports.items() if report.doubt}
+        warnings = [*_merged(reports), *carry_over_notes, *self._of_overrides(before, result)]
+
+        if policy.drains_node:
             if (
-                answer["state"] != "up"
-                and not older
-                and all(each.is_drained for each in reports.values())
+                result["state"] != "up"
+                and not too_old_nodes  # These cannot be asked, and may still take clients.
+                and all(report.is_drained for report in reports.values())
             ):
                 warnings.append(
                     "every node that answers is drained now, so none is ready for new clients;"
                     " run `meshlb ready --node` at one of them"
                 )
             return {"warnings": warnings}
+
         warnings += [f"not confirmed by {name}, as {why}" for name, why in unconfirmed.items()]
-        unconfirmed |= dict.fromkeys(answer.get("to_upgrade", ()), "it needs `meshlb upgrade`")
+        # A configuration push lists the nodes that cannot apply it without an upgrade.
+        unconfirmed |= dict.fromkeys(result.get("to_upgrade", ()), "it needs `meshlb upgrade`")
         return {
             "confirmed": [name for name in reports if name not in unconfirmed],
-            "behind": [name for name, each in reports.items() if each.doubt],
-            "unconfirmed": dict.fromkeys(older, "its release cannot confirm changes") | unconfirmed,
+            "behind": [name for name, report in reports.items() if report.doubt],
+            "unconfirmed": dict.fromkeys(too_old_nodes, "its release cannot confirm changes")
+            | unconfirmed,
             "warnings": warnings,
         }
 
     async def _carry_over(self, before: consequences.OverridesInForce) -> list[str]:
-        """Copy a split's override to its new name, unless that has a later one; return notes."""
+        """Keep the operator's weights for splits that have gained pools; return notes for them.
+
+        A split is named after its pools, so a further pool gives it a new name. The override is
+        copied to that name, unless the new name has a later override.
+        """
         mesh = self._mesh
         notes = []
-        for old, new, weights in list(before.extended_splits()):
-            source, target = (mesh.overrides.setting(SPLIT, name, "") for name in (old, new))
-            with suppress(OverrideLimitError):  # A warning then says that the weights have ended.
-                if source and (target is None or target.stamp_ms < source.stamp_ms):
-                    await mesh.override_setting(SPLIT, new, "", weights)
-                    notes.append(f"the weights from `meshlb split` carry over from {old} to {new}")
-                before.mark_carried_over(old)
+        for old_name, new_name, weights in list(before.extended_splits()):
+            old_override, new_override = (
+                mesh.overrides.setting(SPLIT, name, "") for name in (old_name, new_name)
+            )
+            # If the limit is reached, a warning says later that the weights no longer apply.
+            with suppress(OverrideLimitError):
+                if old_override and (
+                    new_override is None or new_override.stamp_ms < old_override.stamp_ms
+                ):
+                    await mesh.override_setting(SPLIT, new_name, "", weights)
+                    notes.append(
+                        f"the weights from `meshlb split` carry over from {old_name} to {new_name}"
+                    )
+                before.mark_carried_over(old_name)
         return notes
 
-    def _of_overrides(self, before: StateBefore, answer: Mapping[str, Any]) -> list[str]:
+    def _of_overrides(self, before: StateBefore, result: Mapping[str, Any]) -> list[str]:
+        """Return this node's warnings about overrides, and about a pushed configuration."""
         plane = self._serving.plane
         reloader = self._reloader
-        is_pushed = "taken_by" in answer and reloader.loaded_at != before.loaded_at
-        found = [
-            *consequences.overruled(plane, self._mesh.overrides, answer),
-            *consequences.hidden_effects(plane, answer),
+        # Only the result of a push has `taken_by`. A reload lists its warnings in its own result.
+        has_loaded_push = "taken_by" in result and reloader.loaded_at != before.loaded_at
+        warnings = [
+            *consequences.overruled(plane, self._mesh.overrides, result),
+            *consequences.hidden_effects(plane, result),
             *before.overrides.ended(),
-            *(reloader.warnings if is_pushed else ()),  # A reload has them in `changes`.
+            *(reloader.warnings if has_loaded_push else ()),
         ]
-        return _shortened(iter(dict.fromkeys(found)))
+        return _shortened(iter(dict.fromkeys(warnings)))
 
     async def _check(self, query: ChangeQuery) -> ChangeReport:
+        """Wait briefly until this node and its workers have applied a change, and report on it."""
         serving = self._serving
         with trio.move_on_after(CAUGHT_UP_S_MAX):
             while not self._has_arrived(query):  # noqa: ASYNC110 - gossip brings it
                 await trio.sleep(POLL_S)
             await serving.caught_up()
-        doubt = serving.why_behind if self._has_arrived(query) else "it has not heard of it yet"
-        closed = consequences.without_backend(serving.plane, query.scope)
-        return ChangeReport(doubt, self._addresses.is_away, tuple(_shortened(closed)))
+        why_not_applied = (
+            serving.why_behind if self._has_arrived(query) else "it has not heard of it yet"
+        )
+        warnings = consequences.without_backend(serving.plane, query.scope)
+        return ChangeReport(why_not_applied, self._addresses.is_away, tuple(_shortened(warnings)))
 
     def _has_arrived(self, query: ChangeQuery) -> bool:
-        """Return whether an unpin or a `forget` has arrived; the query may overtake it."""
+        """Return whether the unpin or the `meshlb forget` in `query` has reached this node.
+
+        The query may overtake these changes. If it names neither, the result is True.
+        """
         mesh = self._mesh
         if query.unpinned:
             pin = mesh.table.look_up(query.unpinned[0], mesh.clock.now())
             return pin is None or pin.epoch > query.epoch
         states = {member.state for member in mesh.members() if member.name == query.forgotten}
-        return states <= {MemberState.LEFT}
+        return states <= {MemberState.LEFT}  # The member has left, or is unknown.
 
 
 def _cut(sentence: str) -> str:
+    """Cut `sentence` to `SENTENCE_BYTES_MAX` bytes of UTF-8, without splitting a character."""
     return sentence.encode(errors="replace")[:SENTENCE_BYTES_MAX].decode(errors="ignore")
 
 
 def _shortened(sentences: Iterator[str]) -> list[str]:
-    first = [_cut(each) for each in islice(sentences, WARNINGS_MAX)]
-    more = sum(1 for _ in sentences)
-    return [*first, f"{more:,} more warnings are left out; see `meshlb pools`"] if more else first
+    """Return the first `WARNINGS_MAX` warnings, truncated, and a note if there are more."""
+    first = [_cut(sentence) for sentence in islice(sentences, WARNINGS_MAX)]
+    omitted = sum(1 for _ in sentences)
+    if omitted:
+        return [*first, f"{omitted:,} more warnings are left out; see `meshlb pools`"]
+    return first
 
 
 def _merged(reports: Mapping[NodeName, ChangeReport]) -> Iterator[str]:
-    """Yield each warning once, with its nodes unless all of them have it."""
-    for warning in dict.fromkeys(each for report in reports.values() for each in report.warnings):
+    """Yield each warning once; name the nodes that report it, unless all of them do."""
+    for warning in dict.fromkeys(text for report in reports.values() for text in report.warnings):
         names = [name for name, report in reports.items() if warning in report.warnings]
         yield warning if len(names) == len(reports) else f"at {', '.join(names)}, {warning}"

@@ -1,8 +1,11 @@
-"""The admin API of a running witness of 0.3.0 or 0.3.1, over which this release was installed.
+"""A minimal admin API for a witness of 0.3.0 or 0.3.1 that runs while this release is installed.
 
-Such a witness imports its API at the first request, which is usually that of `meshlb upgrade`.
-Today's API does not fit its other modules, so it gets this one, which can do little but upgrade.
-This module may use only what those releases have.
+A witness is a member that only votes. In those releases it imports its admin API at the first
+request, which is usually that of `meshlb upgrade`. By then the files on disk are those of this
+release, whose API does not fit the modules that the witness has already loaded. So it gets this
+module instead, which can do little but upgrade.
+
+This module may use only what those releases have, and has to keep the names that they import.
 """
 
 import sys
@@ -17,15 +20,16 @@ from meshlb.admin.guard import error_response
 
 
 def replace_api_if_needed() -> None:
-    """Make a node of those releases find this module when it imports its API."""
+    """In a node of 0.3.0 or 0.3.1, put this module in the place of those of its admin API."""
     is_node = "meshlb.node.admin.startup" in sys.modules
+    # From 0.3.2 on, a node imports from its own copy of the program (`kept_program`).
     if is_node and "meshlb.files.kept_program" not in sys.modules:
         for name in ("meshlb.node.admin.api", "meshlb.node.admin.view"):
             sys.modules.setdefault(name, sys.modules[__name__])
 
 
 class LiveNode:
-    """The node, under the name that those releases import."""
+    """Wraps the running node; 0.3.0 and 0.3.1 import this class by its name."""
 
     def __init__(self, node: Any) -> None:
         self.node = node
@@ -35,7 +39,8 @@ class LiveNode:
 
 
 def build_app(view: LiveNode) -> Starlette:
-    """Return the API."""
+    """Return an API that serves `/v1/upgrade` and `/healthz`, and asks for an upgrade elsewhere."""
+    # This is the module of 0.3.0 or 0.3.1, which the witness has already loaded.
     upgrading = sys.modules["meshlb.node.upgrade.upgrading"]
 
     async def upgrade(request: Request) -> Response:

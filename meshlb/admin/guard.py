@@ -1,8 +1,8 @@
 """Access rules of the admin API: a token or a privileged local user, and never another web page.
 
-If no token is configured, the API is only for root and the node's own user, as any user of it can
-make the node reveal all files that it may read. Other users get what monitoring needs. A user who
-cannot be identified is treated as one of these.
+If no token is configured, the API is only for root and the node's own user, because a caller can
+make the node reveal any file that the node can read. Other local users, and those who cannot be
+identified, get only the paths that monitoring needs.
 
 A browser on the operator's machine reaches loopback too, and sends requests there on behalf of any
 page. So a request that another origin caused is refused. Without a token, a request is also refused
@@ -24,13 +24,15 @@ from meshlb.config.admin_tokens import AdminRole, AdminToken
 from meshlb.text.host_port import split_port
 
 OPEN_PATHS: Final = frozenset({"/healthz", "/readyz", "/", "/v1/invitation"})
-"""Paths that need no token: those that a supervisor polls, a page that is empty until it gets a
-token, and a response that is encrypted for an invited node."""
+"""Paths that need no token: the probes of a supervisor, the dashboard (which is empty until it gets
+a token), and the files for a joining node (which are encrypted for that node).
+"""
 
 OPEN_HERE: Final = OPEN_PATHS | {"/metrics"}
 """Paths that are open to every user of the machine if no token is configured."""
 
 _TOKEN: Final = "meshlb.token"
+"""The key in the ASGI scope under which `Guard` stores the request's token."""
 
 
 def token_of(scope: Scope) -> AdminToken | None:
@@ -63,7 +65,7 @@ def error_response(
 
 
 class Guard:
-    """Wraps an ASGI application, for one connection."""
+    """ASGI middleware that applies the access rules; each connection has its own instance."""
 
     def __init__(
         self,
@@ -77,9 +79,10 @@ class Guard:
 
         Args:
             app: receives the requests that are allowed.
-            token: returns the required token; called for each request, so that a new token also
-                applies to open connections; None: `is_owners` decides.
-            is_owners: returns whether root or the node's own user is at the other end.
+            token: returns the main admin token, or None if none is configured. It is called for
+                each request, so that a new token also applies to open connections.
+            is_owners: returns whether root or the node's own user is at the other end. This decides
+                on access if no token is configured.
             named_tokens: returns the tokens that are accepted in addition to `token`.
         """
         self._app = app
@@ -87,6 +90,8 @@ class Guard:
         self._named_tokens = named_tokens
         self._is_owners = is_owners
         self._was_owners = False
+        """Whether `_is_owners` has returned True; it is then not asked again for this connection.
+        """
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass the request on, or refuse it."""
@@ -104,32 +109,37 @@ class Guard:
         await self._app(scope, receive, send)
 
     def _token_in(self, headers: Headers) -> AdminToken | None:
-        secret = self._current_token()
-        given = headers.get("authorization", "")
-        if secret is None:
+        """Return the configured token that the Authorization field presents, or None."""
+        main_secret = self._current_token()
+        authorization = headers.get("authorization", "")
+        if main_secret is None:
             return None
-        known = (*self._named_tokens(), AdminToken("", AdminRole.EVERYTHING, secret))
-        return next((each for each in known if _is_bearer(given, each)), None)
+        # The main token has no name, and may do everything.
+        accepted = (*self._named_tokens(), AdminToken("", AdminRole.EVERYTHING, main_secret))
+        return next((token for token in accepted if _is_bearer(authorization, token)), None)
 
     async def _receive_unless_revoked(
         self, receive: Receive, headers: Headers, token: AdminToken
     ) -> Message:
         """Receive more of a request; simulate a disconnect if its token was revoked meanwhile."""
         message = await receive()
-        now = self._token_in(headers)
-        is_valid = now is not None and (now.name, now.role) == (token.name, token.role)
+        current = self._token_in(headers)
+        is_valid = current is not None and (current.name, current.role) == (token.name, token.role)
         return message if is_valid else {"type": "http.disconnect"}
 
     def _refusal(
         self, method: str, path: str, headers: Headers, token: AdminToken | None
     ) -> JSONResponse | None:
+        """Return the response that refuses a request; None if the request is allowed."""
         if headers.get("sec-fetch-site", "none") not in ("none", "same-origin"):
             return error_response(403, "cross_origin", "cross-origin requests are not allowed")
         origin = headers.get("origin")
         if origin is not None and origin.partition("://")[2] != headers.get("host"):
             return error_response(403, "cross_origin", "cross-origin requests are not allowed")
+
         if self._current_token() is None:
             return self._refusal_here(path, headers, is_change=method not in ("GET", "HEAD"))
+
         if path not in OPEN_PATHS and token is None:
             message = "a bearer token is required; pass it to commands with --token-file"
             if "authorization" in headers:
@@ -142,6 +152,7 @@ class Guard:
 
     def _refusal_here(self, path: str, headers: Headers, *, is_change: bool) -> JSONResponse | None:
         """Return the refusal, if any, when no token is configured and so all clients are local."""
+        # A host name could be that of an attacker's page, which has been rebound to loopback.
         if not _is_address(headers.get("host", "")):
             message = (
                 "without a token, the admin API must be addressed by IP address or as localhost;"
@@ -165,12 +176,13 @@ class Guard:
 
 
 def _is_bearer(authorization: str, token: AdminToken) -> bool:
-    scheme, _, given = authorization.partition(" ")
-    sent = given.strip().encode("latin-1")
-    if token.is_digest:
-        sent = hashlib.sha256(sent).hexdigest().encode()
-    is_token = hmac.compare_digest(sent, token.secret.encode())
-    return is_token and scheme.lower() == "bearer"
+    """Return whether an Authorization field has `token` as its bearer token."""
+    scheme, _, credentials = authorization.partition(" ")
+    presented = credentials.strip().encode("latin-1")
+    if token.is_digest:  # Only the SHA-256 of this token is configured.
+        presented = hashlib.sha256(presented).hexdigest().encode()
+    is_equal = hmac.compare_digest(presented, token.secret.encode())
+    return is_equal and scheme.lower() == "bearer"
 
 
 def _is_address(host: str) -> bool:

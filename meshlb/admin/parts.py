@@ -27,7 +27,18 @@ from meshlb.node.upgrade.upgrading import Successor
 
 
 class AdminParts:
-    """The dependencies of the routes, available to them as `call.parts`."""
+    """The dependencies of the routes, available to them as `call.parts`.
+
+    Attributes:
+        mesh: the node's access to the cluster: members, overrides, pins and secrets.
+        serving: the node's listeners and pools, and its workers.
+        stores: what a backup reads, and a restore writes.
+        addresses: the floating addresses (virtual IPs).
+        programs: the release that each member runs.
+        upgrades_on_request: asks other members to check or begin their upgrades.
+        upgrade: starts the process that takes this node over.
+        leave: makes this node drain, leave the cluster and exit.
+    """
 
     def __init__(
         self,
@@ -41,30 +52,31 @@ class AdminParts:
         upgrade: Callable[[], Awaitable[Successor]],
         leave: Callable[[], None],
     ) -> None:
-        own = monitor.own
-        ahead_s = wall_clocks.ahead_s
-        mesh = own.mesh
-        store = own.store
-        serving = own.serving
+        node = monitor.own
+        clock_ahead_s = wall_clocks.ahead_s
+        mesh = node.mesh
+        store = node.store
+        serving = node.serving
         self.monitor = monitor
         self.mesh = mesh
         self.serving = serving
-        self.config = own.config
+        self.config = node.config
         self.stores = stores
-        self.readiness = own.readiness
-        self.addresses = own.addresses
+        self.readiness = node.readiness
+        self.addresses = node.addresses
         self.programs = programs
         self.upgrades_on_request = upgrades_on_request
         self.upgrade = upgrade
         self.leave = leave
-        self.confirmations = Confirmations(mesh, serving, own.config.reloader, own.addresses)
+
+        self.confirmations = Confirmations(mesh, serving, node.config.reloader, node.addresses)
         self.draining = DrainCommands(
-            mesh, store, monitor.pools.usage.survey, ahead_s, serving.rooms.waits.left_s
+            mesh, store, monitor.pools.usage.survey, clock_ahead_s, serving.rooms.waits.left_s
         )
         self.find_routes = partial(routes_at, mesh, store, serving)
-        self.inviter = Inviter(mesh, own.config, monitor.members)
+        self.inviter = Inviter(mesh, node.config, monitor.members)
         self.keys = KeyCommands(
-            mesh, cookies_last_s=lambda: serving.cookies_last_s, ahead_s=ahead_s
+            mesh, cookies_last_s=lambda: serving.cookies_last_s, ahead_s=clock_ahead_s
         )
         self.metrics = make_registry(monitor.metrics)
         self.mutes = MuteCommands(

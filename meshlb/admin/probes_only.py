@@ -1,6 +1,7 @@
 """The admin API of a node whose monitoring cannot start because of a bug.
 
-Such a node serves its clients. It must answer probes, or its supervisor would end it.
+Such a node still serves its clients. So it has to answer the liveness and readiness probes, or its
+supervisor would stop it.
 """
 
 from starlette.responses import JSONResponse, Response
@@ -9,7 +10,7 @@ from meshlb.admin.guard import error_response
 
 
 def probe_response(path: str, why_not_ready: str) -> Response:
-    """Return the response to a request for `path`."""
+    """Return the response to a request for `path`; `why_not_ready` is empty for a ready node."""
     if path == "/healthz":
         return JSONResponse({"status": "ok"})
     if path != "/readyz":

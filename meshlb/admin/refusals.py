@@ -1,4 +1,4 @@
-"""The errors that several subjects of the admin API share, and the look-ups that raise them."""
+"""The errors that several routes of the admin API share, and the look-ups that raise them."""
 
 from meshlb.errors import AdminError
 from meshlb.model import BackendName, PoolName
@@ -16,15 +16,17 @@ def pool_named(serving: Serving, name: str) -> Pool:
     """Return a pool; raise `AdminError` if there is none of this name."""
     pools = serving.plane.pools
     if (pool := pools.get(PoolName(name))) is None:
-        there = ", ".join(pools) or "none"
-        raise AdminError(404, "unknown_pool", f"there is no pool {name!r}; the node has: {there}")
+        known_names = ", ".join(pools) or "none"
+        raise AdminError(
+            404, "unknown_pool", f"there is no pool {name!r}; the node has: {known_names}"
+        )
     return pool
 
 
 def backend_named(pool: Pool, name: str) -> Backend:
     """Return a backend of `pool`; raise `AdminError` if there is none of this name."""
     if (backend := pool.backends.get(BackendName(name))) is None:
-        there = ", ".join(pool.backends)
-        message = f"the pool {pool.name!r} has no backend {name!r}; it has: {there}"
+        known_names = ", ".join(pool.backends)
+        message = f"the pool {pool.name!r} has no backend {name!r}; it has: {known_names}"
         raise AdminError(404, "unknown_backend", message)
     return backend

@@ -10,15 +10,23 @@ from meshlb.errors import AdminError
 
 READ: Final = AdminRole.READ
 STEER: Final = AdminRole.STEER
+"""This role may also change where traffic goes, for example by draining a backend."""
 EVERYTHING: Final = AdminRole.EVERYTHING
 """Only this role may see a secret, or make a node read files, start a program or change members."""
 
 Handler = Callable[[Call], Awaitable[object]]
-"""Returns a view or a dict to send as JSON, or a `Response` if no confirmation is added."""
+"""The function that answers a route.
+
+It returns a dataclass or a dict to send as JSON. It may return a `Response` instead, unless the
+route's change is confirmed, which adds fields to the JSON.
+"""
 
 
 class Parameter(NamedTuple):
-    """A parameter of a query, or a field of a JSON body. The route itself checks its value."""
+    """Documents a parameter of a query, or a field of a JSON body, for OpenAPI.
+
+    The handler has to check the value itself.
+    """
 
     name: str
     kind: object
@@ -29,10 +37,11 @@ class Parameter(NamedTuple):
 
 MATCH: Final = Parameter("match", str, "Only items that contain this text, in upper or lower case.")
 LIMITS: Final = range(1, LIMIT_MAX + 1)
+"""The allowed values of the parameter `limit`."""
 
 
 class AdminRoute(NamedTuple):
-    """One method of one path; see `route`."""
+    """One method of one path; the decorator `route` explains the fields."""
 
     method: str
     path: str
@@ -48,7 +57,9 @@ class AdminRoute(NamedTuple):
 
     def check_role(self, token: AdminToken) -> None:
         """Raise `AdminError` unless `token` may use this route."""
-        needed = self.role or EVERYTHING  # Only the guard can open a path.
+        # The guard passes no token for its open paths. So if a route without a role gets one, its
+        # path is not open, and it needs the highest role.
+        needed = self.role or EVERYTHING
         if not token.role.includes(needed):
             message = (
                 f'this needs the role "{needed}", but the token "{token.name}" has the role'
@@ -70,22 +81,26 @@ def route(
     errors: Mapping[int, str] | None = None,
     in_lockdown: bool = False,
 ) -> Callable[[Handler], AdminRoute]:
-    """Make a function in a module of `meshlb.admin.routes` a route.
+    """Declare a function in a module of `meshlb.admin.routes` to be the handler of a route.
 
-    `make reference` describes it for users in docs/openapi.json, by these arguments, its docstring
-    and its return type. That type may be `Annotated` with a media type other than JSON, and with
-    the statuses of success if they are not just 200.
+    `make reference` describes the route for users in docs/openapi.json, from these arguments, the
+    handler's docstring and its return type. That type may be `Annotated` with a media type other
+    than JSON, and with the statuses of success if they are not just 200.
 
     Args:
-        role: the least role that may use it; None for the guard's `OPEN_PATHS`.
-        confirm: how its change is confirmed; required for every method but GET.
-        is_step: whether a waiting command repeats it, so that the audit log omits it. With
-            the role `EVERYTHING` it is logged now and then.
-        stands_alone: whether no logged change precedes such a step, so that it is logged likewise.
-        body: the fields of a JSON body, or the media type of another one.
-        errors: its error codes by status, separated by spaces. Leave out those that any route may
-            give, and those for an unknown name in its path.
-        in_lockdown: whether it works while stolen secrets are accepted (see the error `stolen`).
+        role: the least role that may use the route; None for the guard's `OPEN_PATHS`.
+        confirm: whether and how the nodes confirm that they have applied the route's change;
+            required for every method but GET.
+        is_step: whether a long command sends the request many times, such as for each page of a
+            backup. The audit log omits it, but with the role `EVERYTHING` logs it now and then.
+        stands_alone: whether no logged request precedes such steps. Then they too are logged now
+            and then.
+        query: the parameters of the query string.
+        body: the fields of a JSON body, or the media type of another kind of body.
+        errors: the route's error codes by status, separated by spaces. Leave out those that any
+            route may give, and those for an unknown name in its path.
+        in_lockdown: whether the route works during a lockdown, in which the cluster still accepts
+            secrets that are known to be stolen. If not, it then gives the error `stolen`.
     """
     assert (confirm is None) == (method == "GET"), f"{method} {path}: changes need `confirm`"
     return lambda handler: AdminRoute(

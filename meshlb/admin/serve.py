@@ -1,8 +1,9 @@
 """The server of the admin API: Hypercorn, as a task in the node's nursery.
 
-Anybody who reaches the port could use up the node's descriptors. So a connection counts as
-unauthenticated unless it has a request in progress that only operators may make. Such
-connections are limited in number and in duration.
+Anybody who reaches the port could use up the node's file descriptors. So a connection is treated as
+unauthenticated, except while it has an operator's request in progress: one that has passed the
+access check, for a path that is not open to all. Unauthenticated connections are limited in number
+and in duration.
 """
 
 import math
@@ -38,8 +39,9 @@ if TYPE_CHECKING:
     from meshlb.net.admin_port.tls import AdminTls, TlsStream
 
 UNAUTHENTICATED_MAX: Final = 512
-"""The most connections without an operator's request in progress; a further one replaces the one
-that has been quiet for the longest time. A script may ask for hundreds of backends at once."""
+"""The most connections without an operator's request in progress; a further one evicts the one that
+has been quiet for the longest time. A script may ask for hundreds of backends at once.
+"""
 
 UNAUTHENTICATED_S: Final = 10.0
 """How long an unauthenticated connection stays open after its last allowed request.
@@ -75,15 +77,17 @@ class _AdminConnection:
         self._token = token
         self._unauthenticated = unauthenticated
         self._operator_requests = 0
+        """The number of operators' requests that are in progress on this connection."""
         self._places: list[Callable[[], None]] = [self.close]
-        """The connection's entries in `Strangers`, one per descriptor; TLS needs a second one."""
+        """The connection's entries in `_unauthenticated`: one per descriptor, so two with TLS."""
         self._secure: TlsStream | None = None
         self.scope = scope
         self._renew()
 
     async def open(self, tls: "AdminTls | None") -> "TlsStream | trio.SocketStream | None":
-        """Return the stream that carries HTTP; None if the client's handshake has failed."""
+        """Do the TLS handshake, if any, and return the stream for HTTP; None if it has failed."""
         if tls is not None:
+            # Entries are keyed by their callbacks, so `partial` makes a second, distinct one.
             self._places.append(partial(self.close))
             self._renew()
             try:
@@ -95,42 +99,50 @@ class _AdminConnection:
     def behind(self, tls: "Callable[[], AdminTls | None]", app: ASGIApp) -> ASGIApp:
         """Wrap `app` so that it refuses requests that the current TLS settings forbid."""
 
-        async def checked(scope: Scope, receive: Receive, send: Send) -> None:
+        async def checked_app(scope: Scope, receive: Receive, send: Send) -> None:
             if scope["type"] == "http":
                 scope["scheme"] = "https" if self._secure else "http"
-                rules = tls()
+                tls_rules = tls()
                 stream = self._secure or self._stream
-                if rules and (refusal := rules.refusal(stream, scope["method"], scope["path"])):
+                if tls_rules and (
+                    refusal := tls_rules.refusal(stream, scope["method"], scope["path"])
+                ):
                     response = error_response(403, *refusal, {"Connection": "close"})
                     return await response(scope, receive, send)
             return await app(scope, receive, send)
 
-        return checked
+        return checked_app
 
     async def answer(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request that the `Guard` has allowed."""
         open_paths = OPEN_HERE if self._token() is None else OPEN_PATHS
-        is_operators = scope["type"] == "http" and scope["path"] not in open_paths
-        self._operator_requests += is_operators
+        is_operator_request = scope["type"] == "http" and scope["path"] not in open_paths
+        if is_operator_request:
+            self._operator_requests += 1
         self._renew()
         try:
             await self._app(scope, receive, send)
         finally:
-            self._operator_requests -= is_operators
+            if is_operator_request:
+                self._operator_requests -= 1
             self._renew()
 
     def _renew(self) -> None:
+        """Lift the limits while an operator's request is in progress; otherwise restart them.
+
+        A restart gives the connection a new time-out, and makes it the last to be evicted.
+        """
         self._leave_unauthenticated()
         if self._operator_requests:
             self.scope.deadline = math.inf
         elif not self.scope.cancel_called:
             self.scope.deadline = own_time.current_time() + UNAUTHENTICATED_S
-            for place in self._places:
-                self._unauthenticated.add(place)
+            for close_callback in self._places:
+                self._unauthenticated.add(close_callback)
 
     def _leave_unauthenticated(self) -> None:
-        for place in self._places:
-            self._unauthenticated.discard(place)
+        for close_callback in self._places:
+            self._unauthenticated.discard(close_callback)
 
     def close(self) -> None:
         """End the connection at once; cancelling is not enough, as Hypercorn shields its writes."""
@@ -140,20 +152,25 @@ class _AdminConnection:
 
 
 def _is_bug(error: Exception) -> bool:
-    """Return whether our code is at fault; any client can make Hypercorn raise, or hang up."""
+    """Return whether `error` is a bug of meshlb.
+
+    Any client can hang up, or make Hypercorn raise. So an error is ours if it is no I/O error, and
+    if it comes from a frame of meshlb rather than from one of Hypercorn.
+    """
     cause = first_failure(error)
     if isinstance(cause, OSError | trio.BrokenResourceError | trio.ClosedResourceError):
         return False
-    frames = [each for each in frames_of(cause) if each.startswith(("meshlb.", "hypercorn."))]
+    frames = [frame for frame in frames_of(cause) if frame.startswith(("meshlb.", "hypercorn."))]
     return bool(frames) and frames[-1].startswith("meshlb.")
 
 
 async def _report_bugs(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Call `app`. Hypercorn answers its exceptions with status 500, but tells nobody."""
+    """Call `app`, and report its bugs; Hypercorn would answer with 500, but log nothing."""
     try:
         await app(scope, receive, send)
     except Exception as error:
-        is_reported = any(each.startswith("starlette.") for each in frames_of(error))
+        # If it has passed through Starlette, the API's exception handler has reported it.
+        is_reported = any(frame.startswith("starlette.") for frame in frames_of(error))
         if _is_bug(error) and not is_reported:
             report_bug("admin API")
         raise
@@ -169,7 +186,12 @@ async def serve(
     named_tokens: Callable[[], Sequence[AdminToken]] = tuple,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve `app` on the caller's socket `door` until cancelled; for `token` see `Guard`."""
+    """Serve `app` on the listening socket `door` until cancelled; the caller closes that socket.
+
+    `tls` returns the current TLS settings, or None for plain HTTP. `Guard` explains `token` and
+    `named_tokens`. Witnesses of 0.3.0 and 0.3.1 call this function (see `earlier_witness`), so
+    `door` and `token` have to keep their names.
+    """
     config = Config()
     context = WorkerContext(None)
     config.errorlog = None
@@ -177,28 +199,31 @@ async def serve(
     unauthenticated = Strangers(UNAUTHENTICATED_MAX)
     throttle = LogThrottle(LOG_EVERY_S)
 
-    async def answer(stream: trio.SocketStream, connection: _AdminConnection) -> None:
-        guarded = Guard(
+    async def run_hypercorn(stream: trio.SocketStream, connection: _AdminConnection) -> None:
+        # A request passes through these layers: bug reports, TLS rules, `Guard`, and `app`.
+        guarded_app = Guard(
             connection.answer,
             token=token,
             named_tokens=named_tokens,
             is_owners=partial(is_owners, stream.socket),
         )
-        reporting = partial(_report_bugs, connection.behind(tls, guarded))
-        wrapped = ASGIWrapper(cast("ASGIFramework", reporting))
-        if (opened := await connection.open(tls())) is not None:
+        reporting_app = partial(_report_bugs, connection.behind(tls, guarded_app))
+        hypercorn_app = ASGIWrapper(cast("ASGIFramework", reporting_app))
+        if (opened_stream := await connection.open(tls())) is not None:
             # In spite of its annotation, Hypercorn takes any stream that has a socket.
-            http = cast("trio.SSLStream[trio.SocketStream]", opened)
-            await TCPServer(wrapped, config, context, ConnectionState({}), http)
+            http_stream = cast("trio.SSLStream[trio.SocketStream]", opened_stream)
+            await TCPServer(hypercorn_app, config, context, ConnectionState({}), http_stream)
 
-    async def converse(stream: trio.SocketStream) -> None:
+    async def serve_connection(stream: trio.SocketStream) -> None:
         CONNECTION.set(stream.socket)
         try:
             with (
-                own_time.move_on_after(UNAUTHENTICATED_S) as scope,
-                closing(_AdminConnection(stream, app, unauthenticated, token, scope)) as connection,
+                own_time.move_on_after(UNAUTHENTICATED_S) as timeout,
+                closing(
+                    _AdminConnection(stream, app, unauthenticated, token, timeout)
+                ) as connection,
             ):
-                await answer(stream, connection)
+                await run_hypercorn(stream, connection)
         except Exception as error:
             if _is_bug(error):
                 report_bug("admin API", "internal error on a connection; closing it", kind="admin")
@@ -206,13 +231,16 @@ async def serve(
                 log.exception("internal error on a connection; closing it", kind="admin")
 
     with ExitStack() as stack:
-        doors = [door]
-        if settings.token_file is None and (own := open_own(settings.bind)) is not None:
-            stack.callback(own.close)
-            doors.append(own)
+        listeners = [door]
+        # With the default address and no token, local commands also get a Unix socket.
+        if settings.token_file is None and (unix_listener := open_own(settings.bind)) is not None:
+            stack.callback(unix_listener.close)
+            listeners.append(unix_listener)
         accept = partial(accept_streams, backlog=BACKLOG_CONNECTIONS)
-        contained = partial(run_once, "admin API", converse)
+        handler = partial(run_once, "admin API", serve_connection)  # A bug ends one connection.
         async with trio.open_nursery() as nursery:
-            for each in doors:
-                nursery.start_soon(keep_running, "admin API", accept, each.sock, contained, nursery)
+            for listener in listeners:
+                nursery.start_soon(
+                    keep_running, "admin API", accept, listener.sock, handler, nursery
+                )
             task_status.started()

@@ -1,4 +1,12 @@
-"""Lists pins for a backup, and recreates them from a backup or from HAProxy's stick table."""
+"""The node's side of `meshlb backup` and `meshlb restore`, for pins and configuration files.
+
+A pin is the stick table's entry for a session, and a tombstone is the record of a removed pin. This
+module lists both for a backup, and recreates them from a backup or from HAProxy's stick table. To
+claim a pin is to have the cluster agree on it, as for a new client.
+
+A backup also has the configuration files. Their content in force is what the node has loaded, which
+differs from the content on disk if somebody has edited them since.
+"""
 
 import hmac
 import os
@@ -40,45 +48,62 @@ POLL_S: Final = 0.01
 
 
 class SessionStores(NamedTuple):
-    """The parts that a backup reads and a restore writes."""
+    """The components of a node that a backup reads, and a restore writes."""
 
     mesh: Mesh
     store: LmdbPins
     ports: OwnPorts
+    """The node's own services, among them its Redis port."""
     voting: "NodeValues | None"
+    """The replicated values, such as Redis data; a node may hold them without a Redis port."""
     hash_key: Callable[[], HashKey]
+    """Returns the secret with which the cluster hashes session keys."""
 
 
 async def fetch_missed_pins(mesh: Mesh) -> list[NodeName]:
-    """Fetch the pins that this node has missed; return the peers that may still have some.
+    """Fetch the pins that this node has missed, by comparing its table with each peer's.
 
-    A node that was cut off or suspended counts as in sync while it catches up. Each agreed pin is
-    on two members, so one unreachable peer does no harm if the comparison with all others works.
+    This is needed because a node that was cut off or suspended is regarded as in sync while it
+    still catches up.
+
+    Returns:
+        The peers that may have pins which this node lacks; empty if its table is complete.
     """
-    gaps = mesh.pins.replication.gaps
-    # A sick member comes last, since it may use up the time.
-    others = sorted(mesh.proxies()[1:], key=lambda it: (it.has_resigned, it.name in gaps))
-    peers = [it.name for it in others if it.is_live and it.synced]
-    late = peers.copy()
+    peers_with_gaps = mesh.pins.replication.gaps  # This node has missed updates from these.
+    # The first member is this node. A sick member, which has resigned from its duties, is sorted
+    # last, since it may use up the time.
+    others = sorted(
+        mesh.proxies()[1:], key=lambda member: (member.has_resigned, member.name in peers_with_gaps)
+    )
+    peers = [member.name for member in others if member.is_live and member.synced]
+
+    not_compared = peers.copy()
     with trio.move_on_after(COMPARISONS_S_MAX):
         for peer in peers:
             if await _compare_pins(mesh, peer):
-                late.remove(peer)
-    return late if len(late) > 1 or late == peers else []
+                not_compared.remove(peer)
+
+    # Each agreed pin is on two members. So one failed comparison does no harm, unless it was the
+    # only one.
+    return not_compared if len(not_compared) > 1 or not_compared == peers else []
 
 
 async def _compare_pins(mesh: Mesh, peer: NodeName) -> bool:
-    """Fetch all that `peer` has now; return False if its stream is lost or stalls."""
+    """Fetch the pins of `peer` that this node lacks; return False if its stream fails or stalls."""
     pins = mesh.pins
     now = mesh.clock.now
     began_at = now()
-    repair = pins.repair
-    # Comparisons ignore lifetimes, so first wait for any missed updates from the peer's log.
+    repair = pins.repair  # The anti-entropy that compares stick tables.
+
+    # Start a comparison. It ignores the pins' lifetimes, so first wait for any updates that this
+    # node has missed from the peer's log.
     while repair.is_linked(peer):
         if peer not in pins.replication.gaps and repair.compare(peer, now()):
             pins.wake()
             break
         await trio.sleep(POLL_S)
+
+    # Wait until it is complete.
     while not repair.has_just_compared(peer, since=began_at):
         if not (repair.is_asking and repair.is_linked(peer)):
             return False
@@ -87,7 +112,7 @@ async def _compare_pins(mesh: Mesh, peer: NodeName) -> bool:
 
 
 def saved_pins(store: LmdbPins, after: SessionKey | None) -> tuple[SavedPin, ...]:
-    """Return the next pins and tombstones in the order of their keys; none at the end."""
+    """Return a page of the pins and tombstones whose keys follow `after`; empty at the end."""
     return tuple(
         SavedPin(
             key,
@@ -96,57 +121,81 @@ def saved_pins(store: LmdbPins, after: SessionKey | None) -> tuple[SavedPin, ...
             pin.by,
             pin.epoch,
             max(1, round(pin.expires_at * MS_PER_S)),
+            # In a backup, 0 means that the pin has no maximum age.
             0 if pin.ends_at == NEVER else max(1, round(pin.ends_at * MS_PER_S)),
         )
         for key, pin in store.scan(after, PAGE_KEYS)
     )
 
 
-def files_not_in_force(parts: ConfigParts, digests: Mapping[str, bytes]) -> list[str]:
+def files_not_in_force(config_parts: ConfigParts, digests: Mapping[str, bytes]) -> list[str]:
     """Return the files whose content in force does not match `digests`. May read the disk."""
-    used = _contents_in_force(parts)
-    return [name for name, it in digests.items() if name in used and digest_of(used[name]) != it]
+    in_force = _contents_in_force(config_parts)
+    return [
+        name
+        for name, digest in digests.items()
+        if name in in_force and digest_of(in_force[name]) != digest
+    ]
 
 
-def files_before_edits(parts: ConfigParts, proofs: Mapping[str, bytes]) -> InvitationFiles:
+def files_before_edits(config_parts: ConfigParts, proofs: Mapping[str, bytes]) -> InvitationFiles:
     """Return the content in force of each file that the caller has read on this node's disk.
 
-    The main file brings its included files and the `own_file` along, since an edit may have removed
-    them. Content can be guessed, so the caller also needs the role `everything`. Reads the disk.
+    `proofs` has a digest of each file's content on disk, by its relative path. Content can be
+    guessed, so the caller also needs the role `everything`.
+
+    With the main file, the caller also gets its included files and the node's `own_file`, since an
+    edit may have removed them. This function reads the disk.
     """
-    config = parts.file.path.absolute()
-    used = _contents_in_force(parts)
-    content: dict[str, tuple[int, bytes]] = {}
-    for name in proofs.keys() & used.keys():
-        path = config.parent / name
+    main_file = config_parts.file.path.absolute()
+    in_force = _contents_in_force(config_parts)
+    files: dict[str, tuple[int, bytes]] = {}
+    for name in proofs.keys() & in_force.keys():
+        path = main_file.parent / name
         with suppress(OSError, ValueError):
             if hmac.compare_digest(proofs[name], proof_of_reading(read_content(path))):
-                content[name] = path.stat().st_mode & 0o777, used[name]
-    if config.name in content:
-        for name, text in _by_name(parts.file.texts, config.parent).items():
-            path = config.parent / name
-            content[name] = (path if path.exists() else config).stat().st_mode & 0o777, text
-    cluster = parts.reloader.settings.cluster
+                files[name] = path.stat().st_mode & 0o777, in_force[name]
+    if main_file.name in files:  # The caller has read the main file.
+        for name, text in _by_name(config_parts.file.texts, main_file.parent).items():
+            path = main_file.parent / name
+            # A file that has been removed gets the mode of the main file.
+            files[name] = (path if path.exists() else main_file).stat().st_mode & 0o777, text
+    cluster = config_parts.reloader.settings.cluster
     host = "" if cluster is None else (cluster.advertise or cluster.bind).host
-    return InvitationFiles(host, config.name, content)
+    return InvitationFiles(host, main_file.name, files)
 
 
-def _contents_in_force(parts: ConfigParts) -> dict[str, bytes]:
-    contents = contents_of(parts.reloader.settings, OF_NODE) | parts.file.texts
-    return _by_name(contents, parts.file.path.absolute().parent)
+def _contents_in_force(config_parts: ConfigParts) -> dict[str, bytes]:
+    """Return the files of the configuration as the node has loaded them, by relative path."""
+    contents = contents_of(config_parts.reloader.settings, OF_NODE) | config_parts.file.texts
+    return _by_name(contents, config_parts.file.path.absolute().parent)
 
 
 def _by_name(contents: Mapping[Path, bytes], folder: Path) -> dict[str, bytes]:
     """Return the contents of the files within `folder`, by their relative paths."""
-    named = {os.path.relpath(str(path), folder): it for path, it in contents.items()}
-    return {name: it for name, it in named.items() if not name.startswith("../")}
+    by_relative_path = {
+        os.path.relpath(str(path), folder): content for path, content in contents.items()
+    }
+    return {
+        name: content for name, content in by_relative_path.items() if not name.startswith("../")
+    }
 
 
 def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) -> str:
-    """Adopt the backup's hash key and return ""; if that would lose sessions, return the reason."""
+    """Adopt the backup's key for hashing session keys, without which its pins match no client.
+
+    Args:
+        saved: the backup's keys. Those for cookies are restored too, unless this is refused.
+        is_new: whether the operator accepts that the cluster's present pins are lost.
+
+    Returns:
+        Why the key was not adopted, for example because sessions would be lost; empty on success.
+    """
     mesh = stores.mesh
     if saved.hash_key is None or saved.hash_key == stores.hash_key():
-        if mesh.keys is not None:  # The hash key outlives the secret that it was made from.
+        # An equal hash key does not mean that the cluster still has the backup's secrets, as the
+        # hash key outlives the secret that it was made from. So the cookie keys are needed.
+        if mesh.keys is not None:
             mesh.keys.restore_cookie_keys(saved.cookie_keys)
         return ""
     if mesh.keys is None:
@@ -167,27 +216,34 @@ def adopt_hash_key(stores: SessionStores, saved: SavedCluster, *, is_new: bool) 
 
 
 async def restore_pins(stores: SessionStores, pins: Iterable[SavedPin]) -> dict[str, int]:
-    """Restore the pins of keys that have none yet; count those copied, kept and expired."""
+    """Restore the pins of keys that have none yet, and return the number for each outcome.
+
+    The outcomes are `copied` from the backup, `kept` because the key already has a record, and
+    `expired`.
+    """
     counts = dict.fromkeys(("copied", "kept", "expired"), 0)
     now = stores.mesh.clock.now()
-    first = []
+    to_claim = []
     for pin in pins:
         ttl_s = min(pin.expires_at_ms / MS_PER_S - now, LIFETIME_S_MAX)
-        age_s = min(pin.ends_at_ms / MS_PER_S - now, LIFETIME_S_MAX) if pin.ends_at_ms else None
-        proposal = Proposal(pin.key, pin.pool, pin.backend, pin.by, ttl_s, age_s)
-        if ttl_s <= -GRACE_S_MAX or (age_s is not None and age_s <= 0):
+        max_age_s = min(pin.ends_at_ms / MS_PER_S - now, LIFETIME_S_MAX) if pin.ends_at_ms else None
+        proposal = Proposal(pin.key, pin.pool, pin.backend, pin.by, ttl_s, max_age_s)
+        # A pin that has just expired is restored, as a client may renew it in its grace period.
+        if ttl_s <= -GRACE_S_MAX or (max_age_s is not None and max_age_s <= 0):
             counts["expired"] += 1
         elif stores.store.get(pin.key) is not None:
             counts["kept"] += 1
-        elif pin.backend and not pin.epoch and ttl_s > 0:
-            first.append(proposal)
+        elif pin.backend and not pin.epoch and ttl_s > 0:  # A live pin that has never moved.
+            to_claim.append(proposal)
         else:
-            # A claim would lose the pin's epoch, which outranks old cookies, and its grace period.
+            # A tombstone, or a pin that has moved or just expired. A claim would lose its grace
+            # period, and its epoch (the version by which it outranks old cookies).
             stores.mesh.table.create_unclaimed(proposal, epoch=min(pin.epoch, EPOCH_MAX))
             counts["copied" if ttl_s > 0 else "expired"] += 1
-    made = await claim_pins(stores, first)
-    counts["copied"] += made
-    counts["kept"] += len(first) - made
+
+    pinned_count = await claim_pins(stores, to_claim)
+    counts["copied"] += pinned_count
+    counts["kept"] += len(to_claim) - pinned_count
     return counts
 
 
@@ -196,25 +252,27 @@ async def load_pins(
 ) -> dict[str, int]:
     """Pin the keys of another proxy's table, and return the number of pins for each outcome.
 
-    The table does not say where a key was found, so it gets a pin for each rule that fits it.
+    The table does not say in which part of a request a key was found. So the key gets a pin for
+    each of the pool's sticky rules that fits it.
     """
-    by_address = [rule for rule in pool.rules if rule.kind.carrier is KeyCarrier.ADDRESS]
-    by_text = [rule for rule in pool.rules if rule.kind.is_text]
+    address_rules = [rule for rule in pool.rules if rule.kind.carrier is KeyCarrier.ADDRESS]
+    text_rules = [rule for rule in pool.rules if rule.kind.is_text]
     now = stores.mesh.clock.now()
     proposals = []
     for key, backend, remaining_ms in pins:
-        fitting = by_address if by_address and parse_address(key) else by_text
-        if not fitting:
+        fitting_rules = address_rules if address_rules and parse_address(key) else text_rules
+        if not fitting_rules:
             message = (
                 f"the pool {pool.name} has no sticky rule for the keys of this table; add one for"
                 " what HAProxy's `stick` line names, or choose another pool"
             )
             raise AdminError(409, "no_rule", message)
         for session in pool.chooser.sessions.of_text(key, now, may_be_target=False):
-            if (rule := session.rule) in fitting:
+            if (rule := session.rule) in fitting_rules:
                 ttl_s = min(remaining_ms / MS_PER_S, rule.ttl_s) if remaining_ms > 0 else rule.ttl_s
                 if session.pin is not None and session.pin.backend == backend:
-                    stores.mesh.table.touch(session.key, session.pin, ttl_s)  # It is in use there.
+                    # The session is still in use at the other proxy, so postpone its expiry.
+                    stores.mesh.table.touch(session.key, session.pin, ttl_s)
                 proposals.append(
                     Proposal(
                         session.key,
@@ -225,36 +283,39 @@ async def load_pins(
                         rule.max_age_s,
                     )
                 )
-    made = await claim_pins(stores, proposals)
-    return {"copied": made, "kept": len(proposals) - made}
+    pinned_count = await claim_pins(stores, proposals)
+    return {"copied": pinned_count, "kept": len(proposals) - pinned_count}
 
 
 async def claim_pins(stores: SessionStores, proposals: Sequence[Proposal]) -> int:
     """Claim the keys that have neither a pin nor a tombstone; return how many got their pin.
 
     Raises:
-        AdminError: a strict cluster does not agree; some pins may have been made.
+        AdminError: a cluster in strict mode has not agreed on a pin; others may have been made.
     """
     table = stores.mesh.table
-    made = 0
+    pinned_count = 0
     for start in range(0, len(proposals), CLAIMS_AT_A_TIME):
         batch = proposals[start : start + CLAIMS_AT_A_TIME]
-        batch = [each for each in batch if not table.supersedes(each.key, 0)]
-        pins = await answers_of([partial(table.claim_soon, each) for each in batch])
+        # Any live pin or tombstone supersedes the lowest epoch, 0.
+        batch = [proposal for proposal in batch if not table.supersedes(proposal.key, 0)]
+        pins = await answers_of([partial(table.claim_soon, proposal) for proposal in batch])
         for proposal, pin in zip(batch, pins, strict=True):
             if isinstance(pin, Exception):
                 raise AdminError(503, "not_ready", str(pin))
-            made += pin.backend == proposal.backend
+            if pin.backend == proposal.backend:
+                pinned_count += 1
     await _flush_pins(stores)
-    return made
+    return pinned_count
 
 
 async def _flush_pins(stores: SessionStores) -> None:
     """Flush the pins to this node's disk, since nobody repeats a restore that reported success.
 
-    On a full disk the pins stay in memory, and the command learns that from the status.
+    A store that is known to be degraded, as on a full disk, causes no error here: the pins stay in
+    memory, and the command learns that from the node's status.
     """
-    fault = "it does not respond"
+    fault = "it does not respond"  # This remains if the disk hangs.
 
     def flush() -> None:
         nonlocal fault
@@ -266,7 +327,8 @@ async def _flush_pins(stores: SessionStores) -> None:
 
     stores.store.commit()
     stores.mesh.disk.submit("restored pins", flush)
-    stores.mesh.disk.after((ended := trio.Event()).set)
-    await ended.wait()
+    flushed_or_hung = trio.Event()
+    stores.mesh.disk.after(flushed_or_hung.set)
+    await flushed_or_hung.wait()
     if fault and stores.store.degraded is None:
         raise AdminError(503, "not_ready", f"the pins are not on this node's disk: {fault}")

@@ -1,8 +1,11 @@
 """Warns an operator of effects of a change that they may not expect, as one node sees them.
 
 For example, `meshlb drain web1` may leave a pool without a backend, and `meshlb ready web1` brings
-no new sessions while web1 has weight 0. A `change` here is the response of the route that made
-it, such as `{"pool": "app", "backend": "web1", "state": "up"}`.
+no new sessions while web1 has weight 0. A `change` here is the response of the route that made it,
+such as `{"pool": "app", "backend": "web1", "state": "up"}`.
+
+An override is a state or weight that a command has set, and that takes precedence over the
+configuration. A split divides a route's new sessions between pools by weight.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,15 +24,19 @@ EVERYTHING = "*"
 
 
 def without_backend(plane: DataPlane, scope: str) -> Iterator[str]:
-    """Yield a sentence for each pool or split in `scope` that cannot serve new clients."""
-    needed = set[PoolName]().union(
+    """Yield a warning for each pool or split in `scope` that cannot serve new clients.
+
+    `scope` is the name of a pool or of a split, or `EVERYTHING`.
+    """
+    # A pool that is only used through splits is checked with those, further down.
+    directly_used = set[PoolName]().union(
         *(listener.unsplit_pools for listener in plane.settings.listeners),
         *(site.unsplit_pools for site in plane.settings.sites.hosts.values()),
     )
     for name, pool in plane.pools.items():
         if (
             scope in (EVERYTHING, name)
-            and name in needed
+            and name in directly_used
             and not pool.chooser.balancer.accepts_sessions
         ):
             yield f"new clients of pool {name} get no backend: {_why_closed(pool)}"
@@ -39,15 +46,24 @@ def without_backend(plane: DataPlane, scope: str) -> Iterator[str]:
 
 
 def _closed_pools(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
-    able = [pool for pool in split.pools if pool.chooser.balancer.accepts_sessions]
-    weights = " ".join(f"{pool.name}={100 * (pool in able[:1])}" for pool in split.pools)
+    """Yield a warning for each pool that has a weight in `split`, but takes no new sessions.
+
+    If the other pools take its clients, it warns only if the split itself `is_changed`.
+    """
+    usable_pools = [pool for pool in split.pools if pool.chooser.balancer.accepts_sessions]
+    # The advice is to give weight 100 to the first usable pool, and 0 to all others.
+    advised_weights = " ".join(
+        f"{pool.name}={100 * (pool in usable_pools[:1])}" for pool in split.pools
+    )
     for pool in split.pools:
-        if pool in able or not split.weights[pool.name]:
+        if pool in usable_pools or not split.weights[pool.name]:
             continue
+        # A fixed split does not fail over to its other pools.
         if split.is_fixed or not split.open_pools():
             yield (
                 f"new clients of split {split.name} get 503 from pool {pool.name}:"
-                f" {_why_closed(pool)}" + (f", or run `meshlb split {weights}`" if able else "")
+                f" {_why_closed(pool)}"
+                + (f", or run `meshlb split {advised_weights}`" if usable_pools else "")
             )
         elif is_changed:
             yield f"pool {pool.name} has a weight, but gets no clients: {_why_closed(pool)}"
@@ -55,33 +71,38 @@ def _closed_pools(split: Split[Pool], *, is_changed: bool) -> Iterator[str]:
 
 def _why_closed(pool: Pool) -> str:
     """Explain why a pool takes no new sessions, naming the cause that is quickest to fix."""
-    backends = [each for each in pool.backends.values() if each.is_sticky]
+    backends = [candidate for candidate in pool.backends.values() if candidate.is_sticky]
     if not backends:
         return "it has no backend that takes sessions; add one"
-    backend = max(backends, key=lambda each: each.healthy)
-    if backend.healthy and (obstacle := _obstacle(pool, backend)):
-        return obstacle
+    backend = max(backends, key=lambda candidate: candidate.healthy)  # A healthy one, if any.
+    if backend.healthy and (blocker := _obstacle(pool, backend)):
+        return blocker
     return f"its backends are down ({backend.name}: {backend.reason}); start or repair them"
 
 
 def _obstacle(pool: Pool, backend: Backend) -> str:
-    """Return the setting that keeps new sessions from `backend`, and how to undo it."""
+    """Return the setting that keeps new sessions from `backend`, and how to undo it; or ""."""
     name = f"{pool.name}/{backend.name}"
     if backend.admin_state is not BackendState.UP:
         return f"{backend.name} is set to {backend.admin_state}; run `meshlb ready {name}`"
     if backend.asks_for_drain and backend.healthy:
         return f"{backend.name} asks for a drain by its health check; let it respond as usual"
     if not backend.weight:
-        wanted = "--reset" if backend.configured_weight else "1"
-        return f"{backend.name} has weight 0; run `meshlb weight {name} {wanted}`"
+        argument = "--reset" if backend.configured_weight else "1"
+        return f"{backend.name} has weight 0; run `meshlb weight {name} {argument}`"
     return ""
 
 
 def _backends_in(plane: DataPlane, change: Mapping[str, Any]) -> Iterable[tuple[Pool, Backend]]:
+    """Return the backend that `change` names, or all backends of its pool if it names none."""
     pool = plane.pools.get(change.get("pool", ""))
     if pool is None:
         return ()
-    return [(pool, b) for name, b in pool.backends.items() if change.get("backend", name) == name]
+    return [
+        (pool, backend)
+        for name, backend in pool.backends.items()
+        if change.get("backend", name) == name
+    ]
 
 
 def hidden_effects(plane: DataPlane, change: Mapping[str, Any]) -> Iterator[str]:
@@ -89,8 +110,9 @@ def hidden_effects(plane: DataPlane, change: Mapping[str, Any]) -> Iterator[str]
     if change.get("state") != BackendState.UP and not change.get("weight"):
         return
     for pool, backend in _backends_in(plane, change):
-        if obstacle := _obstacle(pool, backend):
-            yield f"{backend.name} of pool {pool.name} still gets no new sessions: {obstacle}"
+        if blocker := _obstacle(pool, backend):
+            yield f"{backend.name} of pool {pool.name} still gets no new sessions: {blocker}"
+    # The pool as a whole may get no sessions, because an operator has given it weight 0.
     for split in plane.route_splits.values():
         if split.name in plane.splits.overrides and split.weights.get(change.get("pool", "")) == 0:
             yield (
@@ -99,12 +121,12 @@ def hidden_effects(plane: DataPlane, change: Mapping[str, Any]) -> Iterator[str]
             )
 
 
-def overruled(plane: DataPlane, known: Overrides, change: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each state or weight for which a later override has beaten `change`."""
+def overruled(plane: DataPlane, overrides: Overrides, change: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning if `change` has lost against an override with a later timestamp."""
     advice = "another override has a later time; repeat this command to replace it"
     for pool, backend in _backends_in(plane, change):
         name = f"{backend.name} of pool {pool.name}"
-        latest = known.latest(pool.name, backend.name)
+        latest = overrides.latest(pool.name, backend.name)
         if latest is not None and change.get("state", latest.state) != latest.state:
             yield f"{name} is set to {latest.state} by node {latest.by}: {advice}"
         if change.get("weight", backend.weight) != backend.weight:
@@ -122,24 +144,43 @@ class OverridesInForce:
             for name, backend in pool.backends.items()
             if backend.admin_state is not BackendState.UP or backend.weight_override is not None
         }
+        """Each backend whose state or weight is overridden, with its state before the change."""
         overrides = plane.splits.overrides.items()
-        self._splits = {name: each for name, each in overrides if name in plane.settings.splits}
-        self._configured = [(each.name, each.configured) for each in plane.route_splits.values()]
+        self._splits = {
+            name: override for name, override in overrides if name in plane.settings.splits
+        }
+        self._configured = [(split.name, split.configured) for split in plane.route_splits.values()]
+        """The name and the configured weights of each route's split; names may repeat."""
 
     def extended_splits(self) -> Iterator[tuple[str, str, SplitOverride]]:
-        """Yield the old name, new name and weights of splits that only gained pools of weight 0."""
+        """Yield the overridden splits that the change has only extended by pools of weight 0.
+
+        A split is named after its pools, so it now has another name. Each item is the old name,
+        the new name, and the override with weight 0 for the new pools.
+        """
         splits = self._plane.settings.splits
-        for name in splits.keys() - dict(self._configured):
-            routes = [r.configured for r in self._plane.route_splits.values() if r.name == name]
-            zeros = {pool: 0 for weights in routes for pool in weights}
-            extended = [(old, {**zeros, **weights}) for old, weights in self._configured]
-            origins = {old for old, weights in extended if weights in routes}
-            if len(origins) != 1 or (old := origins.pop()) in splits or old not in self._splits:
+        for new_name in splits.keys() - dict(self._configured):
+            # Several routes may have this split, each with its own configured weights.
+            new_weights = [
+                split.configured
+                for split in self._plane.route_splits.values()
+                if split.name == new_name
+            ]
+            zeros = {pool: 0 for weights in new_weights for pool in weights}
+
+            # Find the old splits that equal the new one after padding with weights of 0.
+            padded = [(old_name, {**zeros, **weights}) for old_name, weights in self._configured]
+            origins = {old_name for old_name, weights in padded if weights in new_weights}
+            if len(origins) != 1:
                 continue
+            old_name = origins.pop()
+            if old_name in splits or old_name not in self._splits:
+                continue  # The old split still exists, or had no override.
+
             # An override applies to all routes with these pools, so none may have other weights.
-            if all((old, weights) in extended for weights in routes):
-                before = self._splits[old]
-                yield old, name, before._replace(weights=zeros | before.weights)
+            if all((old_name, weights) in padded for weights in new_weights):
+                override = self._splits[old_name]
+                yield old_name, new_name, override._replace(weights=zeros | override.weights)
 
     def mark_carried_over(self, split: str) -> None:
         """Note that the override of `split` was carried over, so that `ended` does not warn."""
@@ -148,36 +189,47 @@ class OverridesInForce:
     def ended(self) -> Iterator[str]:
         """Yield a warning for each override that the change has ended as a side effect."""
         yield from self._ended_for_backends()
-        for name, before in self._splits.items():
-            now = self._plane.splits.overrides.get(name)
-            weights = before.weights.items()
+        for name, old_override in self._splits.items():
+            new_override = self._plane.splits.overrides.get(name)
+            weights = old_override.weights.items()
             if name not in self._plane.settings.splits:
                 yield (
                     f"the weights {PoolWeights(weights)} from `meshlb split` no longer apply, as no"
                     " route has exactly these pools now; the file decides until you set others"
                 )
-            elif before.moves_sessions and now and not now.moves_sessions:
+            elif old_override.moves_sessions and new_override and not new_override.moves_sessions:
+                # `--move` moves sessions out of the pools of weight 0. If these have all got a
+                # weight again, the operator expects it to end.
                 emptied = [pool for pool, weight in weights if not weight]
-                if not all(now.weights[pool] for pool in emptied):
+                if not all(new_override.weights[pool] for pool in emptied):
                     yield f"this ends the --move of split {name}; add --move to continue it"
 
     def _ended_for_backends(self) -> Iterator[str]:
+        """Yield warnings about a maintenance that has ended, and about renamed backends."""
         pools = self._plane.pools
-        orphans = {}
-        for (pool, name), (before, state) in self._backends.items():
-            now = pools[pool].backends.get(name) if pool in pools else None
-            if now is None:
-                what = f"weight {before.weight}" if state is BackendState.UP else state
-                orphans[before.address] = f"the override of {pool}/{name} ({what})"
-            elif (state, now.admin_state) == (BackendState.MAINTENANCE, BackendState.DRAINING):
+        orphans = {}  # The overrides of backends that no longer exist, described, by address.
+        for (pool_name, name), (old_backend, old_state) in self._backends.items():
+            new_backend = pools[pool_name].backends.get(name) if pool_name in pools else None
+            if new_backend is None:
+                overridden = (
+                    f"weight {old_backend.weight}" if old_state is BackendState.UP else old_state
+                )
+                orphans[old_backend.address] = f"the override of {pool_name}/{name} ({overridden})"
+            elif (
+                old_state == BackendState.MAINTENANCE
+                and new_backend.admin_state == BackendState.DRAINING
+            ):
                 yield (
                     f"this ends the maintenance of {name}, so its sessions reach it again;"
-                    f" `meshlb maintenance {pool}/{name}` undoes that"
+                    f" `meshlb maintenance {pool_name}/{name}` undoes that"
                 )
-        for each in pools.values() if orphans else ():
-            for name, backend in each.backends.items():
-                if backend.address in orphans and (each.name, name) not in self._backends:
-                    yield (
-                        f"{orphans[backend.address]} does not apply to {each.name}/{name}, which"
-                        " has the same address; set it again for that name"
-                    )
+
+        # A backend that was renamed has the same address, but has lost its override.
+        if orphans:
+            for pool in pools.values():
+                for name, backend in pool.backends.items():
+                    if backend.address in orphans and (pool.name, name) not in self._backends:
+                        yield (
+                            f"{orphans[backend.address]} does not apply to {pool.name}/{name},"
+                            " which has the same address; set it again for that name"
+                        )

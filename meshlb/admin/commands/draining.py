@@ -1,9 +1,13 @@
-"""Reports what still uses a drained backend (its *remainder*), and moves its sessions elsewhere.
+"""Reports what still uses a drained backend, and moves its sessions elsewhere.
 
-`meshlb drain --move` moves sessions gradually. Each session key has a fixed *position* in the key
-space. The command asks for one range after the other, such as 0 to 0.1 and then 0.1 to 0.2. The
-pins in that range get other backends, and all nodes close the tunnels up to its end, so a session's
-pin and tunnels move together. No node remembers the progress, or continues without the command.
+`meshlb drain --move` moves sessions gradually. The first two bytes of a hashed session key are its
+position in the key space, which the API scales to 0 to 1. The command asks for one range after the
+other, such as 0 to 0.1 and then 0.1 to 0.2. The pins (stick-table entries) in that range get other
+backends, and all nodes close the tunnels up to its end, so a session's pin and tunnels move
+together. No node remembers the progress, or continues without the command.
+
+A room is a session that many clients share, such as a document. It moves only after its write
+requests have finished, or after a time limit.
 """
 
 import math
@@ -58,14 +62,18 @@ class DrainCommands:
         store: LmdbPins,
         survey: BackendSurvey,
         ahead_s: Callable[[NodeName], float | None],
-        saving_s: Callable[[BackendName], float] = lambda name: 0.0,
+        saving_rooms_s: Callable[[BackendName], float] = lambda name: 0.0,
     ) -> None:
-        """`ahead_s` returns how far the clock of a member is ahead, if that is known.
+        """Store the dependencies.
 
-        `saving_s` returns for how long a backend may still be saving the rooms that have left it.
+        Args:
+            survey: asks all nodes about their use of a backend, and has them close its tunnels.
+            ahead_s: returns how far the clock of a member is ahead, or None if that is unknown.
+            saving_rooms_s: returns for how long a backend may still save the rooms that have left
+                it.
         """
         self._ahead_s = ahead_s
-        self._saving_s = saving_s
+        self._saving_s = saving_rooms_s
         self._mesh = mesh
         self._store = store
         self._survey = survey
@@ -74,15 +82,24 @@ class DrainCommands:
         self, pool: Pool, backend: Backend, *, ignored: Collection[str] = ()
     ) -> RemainderView:
         """Ask all nodes what still uses `backend`; nodes in `ignored` need not answer."""
-        cluster = await self._survey.ask((pool.name, backend.name))
-        uses = cluster.answers.values()
-        missing = {str(n): why for n, why in sorted(cluster.missing.items()) if n not in ignored}
-        pins = max((use.pins for use in uses), default=0)
-        accepts_sessions = any(map(_accepts_sessions, uses))
-        pools = pool.sharing(backend.name) if accepts_sessions else ()
-        returning_s = max((self._cookies_return_s(each, backend) for each in pools), default=0.0)
-        if accepts_sessions and not (pins or returning_s):
+        replies = await self._survey.ask((pool.name, backend.name))
+        uses = replies.answers.values()
+        missing = {
+            str(node): why for node, why in sorted(replies.missing.items()) if node not in ignored
+        }
+        pins = max((use.pins for use in uses), default=0)  # Each node has a copy of all pins.
+
+        # Even without a live pin, clients may return: with a cookie that names the backend, or in
+        # the grace period of an expired pin. The latter takes a scan, so it is checked last.
+        serves_sessions = any(map(_accepts_sessions, uses))
+        sharing_pools = pool.sharing(backend.name) if serves_sessions else ()
+        returning_s = max(
+            (self._cookies_return_s(sharing_pool, backend) for sharing_pool in sharing_pools),
+            default=0.0,
+        )
+        if serves_sessions and not (pins or returning_s):
             returning_s = await self._expired_pins_return_s(pool, backend)
+
         is_saving = pool.has_rooms and self._saving_s(backend.name)
         return RemainderView(
             pool=pool.name,
@@ -94,9 +111,9 @@ class DrainCommands:
             waiting=sum(use.waiting for use in uses),
             pins=pins,
             returning_s=returning_s,
-            nodes=tuple(_node_view(name, use) for name, use in cluster.answers.items()),
+            nodes=tuple(_node_view(name, use) for name, use in replies.answers.items()),
             missing=missing,
-            older=tuple(name for name in cluster.older if name not in ignored),
+            older=tuple(name for name in replies.older if name not in ignored),
         )
 
     def _override_state(self, pool: Pool, backend: Backend) -> BackendState:
@@ -106,25 +123,36 @@ class DrainCommands:
 
     def _cookies_return_s(self, pool: Pool, backend: Backend) -> float:
         """Return for how long the cookies from before the drain stay valid without a pin."""
-        rules = [r for r in pool.rules if r.by is StickyBy.COOKIE or pool.chooser.old_proxy.cookie]
+        # The cookies of a proxy that meshlb replaces (`old_proxy`) name their backend too.
+        rules = [
+            rule
+            for rule in pool.rules
+            if rule.by is StickyBy.COOKIE or pool.chooser.old_proxy.cookie
+        ]
         if not rules or not backend.is_sticky:
             return 0.0
-        valid_s = max(min(r.ttl_s + r.reseal_s, r.max_age_s or math.inf) for r in rules)
+
+        # A cookie gets a new date only every `reseal_s`, so it is accepted that much longer.
+        valid_s = max(min(rule.ttl_s + rule.reseal_s, rule.max_age_s or math.inf) for rule in rules)
         override = self._mesh.overrides.latest(pool.name, backend.name)
         if override is None or override.state is BackendState.UP:
-            return valid_s
-        # Only a clock that is behind is corrected: one that is ahead may have jumped since then.
+            return valid_s  # No drain has begun, so none of that time has passed.
+
+        # The drain's timestamp is by the clock of the node that got the command. It is corrected
+        # only if that clock is behind: one that is ahead may have jumped since then.
         behind_s = max(0.0, -(self._ahead_s(override.by) or 0.0))
         return max(0.0, override.stamp_ms / MS_PER_S + behind_s + valid_s - time.time())
 
     async def _expired_pins_return_s(self, pool: Pool, backend: Backend) -> float:
         """Return for how long clients may still come back whose pins have just expired."""
-        rules = (rule for each in pool.sharing(backend.name) for rule in each.rules)
+        rules = (rule for sharing_pool in pool.sharing(backend.name) for rule in sharing_pool.rules)
         grace_s = max(map(_grace_s, rules), default=0.0)
         until = -math.inf
         async with aclosing(self._pins(pool, backend, range(POSITIONS))) as pages:
             async for page in pages:
-                until = max([until, *(min(p.expires_at + grace_s, p.ends_at) for _, p in page)])
+                until = max(
+                    [until, *(min(pin.expires_at + grace_s, pin.ends_at) for _, pin in page)]
+                )
         return max(0.0, until - self._mesh.clock.now())
 
     async def move(
@@ -139,39 +167,54 @@ class DrainCommands:
     ) -> MovedView:
         """Move the pins from `start` to `end` of the key space; close the tunnels up to `end`.
 
-        `onto` maps the target backends to weights. It is ignored if none takes new sessions.
+        Args:
+            splits: the routes' weighted choices between pools. If no other backend of `pool` takes
+                new sessions, the sessions move to the other pools of its splits.
+            start, end: fractions of the key space, from 0 to 1.
+            onto: maps the target backends to weights. It is ignored if none of them takes new
+                sessions.
         """
         if (state := self._override_state(pool, backend)) is BackendState.UP:
             message = f"expected {backend.name} to be draining or in maintenance; drain it first"
             raise AdminError(409, "not_draining", message)
+
         redirect = _to_backends(pool, backend, onto or {}) or _to_versions(pool, splits)
         if redirect is None:
             message = f"no other backend takes the new sessions of pool {pool.name}"
             raise AdminError(409, "no_backend", message)
+
         if start == 0 and state is BackendState.DRAINING:
             log.info(
                 "moving the sessions of a drained backend", pool=pool.name, backend=backend.name
             )
         positions = range(int(start * POSITIONS), int(end * POSITIONS))
         moved = await self._move_range(pool, backend, positions, redirect)
-        for each in pool.sharing(backend.name):
-            self._survey.close_tunnels((each.name, backend.name), positions.stop)
-        if start < end == 1:  # The caller may stop the server next.
+        for sharing_pool in pool.sharing(backend.name):
+            self._survey.close_tunnels((sharing_pool.name, backend.name), positions.stop)
+
+        # After the last range the caller may stop the backend, so let that save its rooms first.
+        if start < end == 1:
             await trio.sleep(self._saving_s(backend.name))
         return MovedView(pool=pool.name, backend=backend.name, moved=moved)
 
     async def _move_range(
         self, pool: Pool, backend: Backend, positions: range, redirect: Redirect
     ) -> int:
-        """Move the pins at `positions`, a room's after its running writes; return their number."""
-        has_rooms = any(each.has_rooms for each in pool.sharing(backend.name))
+        """Move the pins at `positions`, and return how many have moved.
+
+        A room with a write request in progress is skipped and tried again, until a deadline.
+        """
+        has_rooms = any(sharing_pool.has_rooms for sharing_pool in pool.sharing(backend.name))
         moved = 0
         deadline = trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
         while True:
-            writing: set[int] = set()
+            writing: set[int] = set()  # The positions of the rooms with writes in progress.
             if has_rooms and positions and trio.current_time() < deadline:
                 uses = (await self._survey.ask((pool.name, backend.name))).answers.values()
-                writing = {each for use in uses for each in use.writing if each in positions}
+                writing = {
+                    position for use in uses for position in use.writing if position in positions
+                }
+
             async with aclosing(self._pins(pool, backend, positions)) as pages:
                 async for page in pages:
                     ready = [(key, pin) for key, pin in page if position_of(key) not in writing]
@@ -184,10 +227,13 @@ class DrainCommands:
         self, pool: Pool, backend: Backend, positions: range
     ) -> AsyncGenerator[list[tuple[SessionKey, Pin]], None]:
         """Yield the pins of a backend at these positions, also expired ones, a page at a time."""
-        for each in pool.sharing(backend.name):
+        for sharing_pool in pool.sharing(backend.name):
+            # A prefix of two bytes sorts just before all keys at that position.
             after = SessionKey(positions.start.to_bytes(2)) if positions else None
             while after is not None and position_of(after) in positions:
-                page, after = self._store.search(each.name, backend.name, after, PINS_PER_TURN_MAX)
+                page, after = self._store.search(
+                    sharing_pool.name, backend.name, after, PINS_PER_TURN_MAX
+                )
                 yield [(key, pin) for key, pin in page if position_of(key) in positions]
                 await trio.lowlevel.checkpoint()
 
@@ -195,18 +241,34 @@ class DrainCommands:
 def _to_backends(pool: Pool, drained: Backend, onto: Mapping[str, int]) -> Redirect | None:
     """Return a move to the other backends of `pool`; None if none of them takes new sessions."""
     targets = targets_in(pool)
-    if named := {b.name: math.ceil(onto[b.name] * b.warmth) for b in targets if onto.get(b.name)}:
+
+    # Use the caller's weights, if any apply. `warmth` reduces them during a slow start.
+    onto_weights = {
+        target.name: math.ceil(onto[target.name] * target.warmth)
+        for target in targets
+        if onto.get(target.name)
+    }
+    if onto_weights:
         # Salt the hash with the old backend: an earlier move has biased these keys' scores.
-        return lambda pin: replace(pin, backend=_choose(pin.key + pin.backend.encode(), named))
-    weights = {each.name: share for each, share in zip(targets, shares_of(targets), strict=True)}
-    if pool.has_rooms and (most := pool.settings.max_connections) is not None:
-        free = {each.name: most - each.load for each in targets}
+        return lambda pin: replace(
+            pin, backend=_choose(pin.key + pin.backend.encode(), onto_weights)
+        )
+
+    weights = {
+        target.name: share for target, share in zip(targets, shares_of(targets), strict=True)
+    }
+    # A room's clients have to share one backend, so prefer backends with enough free connections.
+    if pool.has_rooms and (max_connections := pool.settings.max_connections) is not None:
+        free = {target.name: max_connections - target.load for target in targets}
         weights = weights_that_fit(weights, free, drained.load)
     return (lambda pin: replace(pin, backend=_choose(pin.key, weights))) if weights else None
 
 
 def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
-    """Return a move to the pools that share a split with `pool`; None if none of them is open."""
+    """Return a move to the pools that share a split with `pool`; None if none takes new sessions.
+
+    The moved pins become version pins, which name a pool in place of a backend.
+    """
     weights = {
         version_name(other.name): weight
         for split in splits
@@ -215,7 +277,8 @@ def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
     }
     if not weights:
         return None
-    # A pin that names a pool must outlast the cookie, and not look like an id that `pool` issued.
+    # Such a pin has to outlast the session's cookie. It is recorded as coming from a cookie, so
+    # that it does not look like a session id that a backend of `pool` has issued.
     ttl_s = max((rule.ttl_s + rule.reseal_s for rule in pool.rules), default=FIRST_TTL_S)
     return lambda pin: replace(
         pin, backend=_choose(pin.key, weights), by=KeySource.COOKIE, ttl_s=ttl_s, max_age_s=None
@@ -223,7 +286,10 @@ def _to_versions(pool: Pool, splits: Iterable[Split[Pool]]) -> Redirect | None:
 
 
 def _choose(key: bytes, weights: Mapping[BackendName, int]) -> BackendName:
-    """Choose by hash, whatever the policy: least connections would pick one backend for all."""
+    """Choose a backend by a weighted hash of `key`.
+
+    The pool's balancing policy is not used: least connections would pick one backend for all keys.
+    """
     return max(weights, key=lambda name: score(key, name, weights[name]))
 
 
@@ -233,6 +299,7 @@ def _accepts_sessions(use: BackendUse) -> bool:
 
 
 def _is_empty(use: BackendUse) -> bool:
+    """Return whether a node has drained the backend, and has no traffic or sessions left there."""
     has_sessions = use.pins > 0 and _accepts_sessions(use)
     return use.is_drained and not (use.in_flight or use.tunnels or use.waiting or has_sessions)
 

@@ -1,4 +1,8 @@
-"""Finds the pins of a forward proxy's clients, and what the proxy does with a URL."""
+"""Serves `meshlb explain` for listeners that are forward proxies.
+
+Such a listener pins each pair of a client and a destination to one IP address. This module finds
+the session keys of those pins, and says what the listener would do with a URL.
+"""
 
 from collections.abc import Iterable, Iterator
 
@@ -14,31 +18,40 @@ from meshlb.views import RouteView
 
 
 def forward_keys(text: str, listeners: Iterable[Listener]) -> Iterator[SessionKey]:
-    """Yield the keys that `CLIENT HOST:PORT` may have; CLIENT is an address or a user's name."""
-    who, _, place = text.rpartition(" ")
-    if not who or not text.isprintable() or (destination := destination_of(place.encode())) is None:
+    """Yield the session keys that `text`, in the form `CLIENT HOST:PORT`, may stand for.
+
+    CLIENT is an IP address or a user's name. A malformed text has no keys.
+    """
+    client, _, host_port = text.rpartition(" ")
+    if (
+        not client
+        or not text.isprintable()
+        or (destination := destination_of(host_port.encode())) is None
+    ):
         return
-    ip = as_ip(who)
+    ip = as_ip(client)
     for listener in listeners:
         if isinstance(routes := listener.pools.routes, ForwardRoutes):
-            keys = routes.hops.keys_of(b"", who, destination)
+            # The client may be known by its user name or, if `text` has an IP address, by that.
+            keys = routes.hops.keys_of(b"", client, destination)
             if ip is not None:
                 keys += routes.hops.keys_of(str(unmapped(ip)).encode(), "", destination)
+            # The chosen address is pinned under a key that is derived from the session's key.
             yield from map(endpoint_key, keys)
 
 
 def forward_route(
-    listener: Listener, place: str, path: str, *, client: str, user: str
+    listener: Listener, host_port: str, path: str, *, client: str, user: str
 ) -> RouteView:
-    """Explain a GET of `path` at `place` (HOST:PORT), or a CONNECT if `path` is empty."""
+    """Explain a GET of `path` at `host_port` (HOST:PORT), or a CONNECT if `path` is empty."""
     try:
-        status, action = 200, _action(listener, place, path, client, user)
+        status, action = 200, _action(listener, host_port, path, client, user)
     except DownstreamError as error:
         status = error.status
         action = f"refuses it: {error}"
     return RouteView(
         listener=listener.name,
-        route=place,
+        route=host_port,
         pool=None,
         status=status,
         location="",
@@ -47,7 +60,8 @@ def forward_route(
     )
 
 
-def _action(listener: Listener, place: str, path: str, client: str, user: str) -> str:
+def _action(listener: Listener, host_port: str, path: str, client: str, user: str) -> str:
+    """Say how the proxy would connect; raise `DownstreamError` if it would refuse the request."""
     settings = listener.settings
     routes = listener.pools.routes
     ip = as_ip(client)
@@ -56,18 +70,21 @@ def _action(listener: Listener, place: str, path: str, client: str, user: str) -
         raise DownstreamError(403, "the client is not in `from`, so it is disconnected")
     if ip is not None and Networks.of(settings.not_from).has(ip):
         raise DownstreamError(403, "the client is in `not_from`, so it is disconnected")
-    line = f"GET http://{place}{path}" if path else f"CONNECT {place}"
-    request = listener.context.heads.parser.parse(f"{line} HTTP/1.0\r\n\r\n".encode())
-    if (destination := destination_of(place.encode())) is None:
+
+    request_line = f"GET http://{host_port}{path}" if path else f"CONNECT {host_port}"
+    request = listener.context.heads.parser.parse(f"{request_line} HTTP/1.0\r\n\r\n".encode())
+    if (destination := destination_of(host_port.encode())) is None:
         raise DownstreamError(400, "the request names no host and port")
     try:
+        # This raises if the listener's access rules do not allow the destination.
         routes.rights.clear(request, destination, client.encode(), user)
     except DownstreamError as error:
         if routes.users is not None and not user:
             raise DownstreamError(407, "it needs a login; try USER@HOST in the URL") from error
         raise
-    if parents := routes.hops.parents_for(destination):
-        return "connects through the parent " + ", or else ".join(each.name for each in parents)
+
+    if parents := routes.hops.parents_for(destination):  # A parent is an upstream proxy.
+        return "connects through the parent " + ", or else ".join(parent.name for parent in parents)
     if as_ip(destination.host) is not None:
         return "connects directly"
     return "connects directly, if the name has an allowed address; each client keeps its address"

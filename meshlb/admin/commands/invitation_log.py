@@ -1,7 +1,8 @@
 """Logs each use of an invitation, without letting unauthenticated requests flood the log.
 
-Anybody may request the encrypted files, and `meshlb join` up to 0.4.0 sends no proof of its token.
-Such requests are an event of another kind, so that they neither hide nor displace proven ones.
+`meshlb join` fetches a member's encrypted files, and proves that it has an invitation token. But
+anybody may request these files, and `meshlb join` up to 0.4.0 sends no proof. Requests without a
+proof get their own, throttled log message, so that they neither hide nor displace the others.
 """
 
 import math
@@ -22,11 +23,16 @@ class InvitationLog:
     """The log of the requests for one member's files."""
 
     def __init__(self) -> None:
-        self._proofs = LogThrottle(math.inf)  # An eavesdropper can repeat a proof.
+        # An eavesdropper can replay a proof, so each proof is accepted only once.
+        self._proofs = LogThrottle(math.inf)
         self._unproven = LogThrottle(UNPROVEN_EVERY_S)
 
     def sent(self, until: int, proof: str | None) -> None:
-        """Log the current request; `proof` is None unless it has a valid one."""
+        """Log that the current request has got the files.
+
+        `until` is the token's expiry in seconds since 1970. `proof` is None unless the request has
+        a valid one.
+        """
         now = trio.current_time()
         if proof is not None and self._proofs.due(now, proof):
             log.info(

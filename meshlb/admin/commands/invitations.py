@@ -1,9 +1,10 @@
 """Invitations: give a machine with a valid token all files that it needs to join the cluster.
 
-A token contains the addresses of members, and a key that is valid until a certain time. The key is
-derived from the inviting member's credentials, so that member need not store any token. The
-member that is asked returns the files of its node, encrypted with that key; without the token, the
-response is useless.
+`meshlb invite` on a member prints a token, and the operator passes it to `meshlb join` on the new
+machine. The token contains the addresses of members, and a key that is valid until a certain time.
+The key is derived from the inviting member's credentials, so that member need not store any token.
+The member that `meshlb join` asks returns its configuration files, encrypted with that key; without
+the token, the response is useless.
 """
 
 import base64
@@ -32,9 +33,10 @@ from meshlb.wire.topics import PayloadCodec
 VALID_S: Final = 3_600
 
 FOR_COMMANDS: Final = ("environment", "ca.pem")
-"""The files that are sent although the configuration does not name them."""
+"""The files that `meshlb` commands need; they are sent although no option names them."""
 
 _PURPOSE: Final = b"meshlb invitation"
+"""Goes into each HMAC and encryption here, so that the results are of no use elsewhere."""
 _NONCE_BYTES: Final = 12
 
 
@@ -51,6 +53,7 @@ class JoinToken(NamedTuple):
     members: tuple[str, ...]
     """The URLs of the members' admin APIs."""
     key: bytes
+    """The key with which the members encrypt their files for the holder of this token."""
 
     def __str__(self) -> str:
         return base64.urlsafe_b64encode(_TOKEN.pack(self)).decode().rstrip("=")
@@ -76,7 +79,7 @@ class InvitationFiles(NamedTuple):
     """The files that a member returns to an invited machine."""
 
     own: str
-    """The member's own address, as it appears in the files."""
+    """The host of the member that sends the files, as it appears in them."""
     config: str
     """The name of the configuration file."""
     content: Mapping[str, tuple[int, bytes]]
@@ -85,13 +88,17 @@ class InvitationFiles(NamedTuple):
     """The names and addresses of the live members; releases up to 0.3.2 send none."""
 
     def document(self, name: str) -> dict[str, Any]:
-        """Return the tables of a file; none if it has become invalid since its node read it."""
+        """Return the parsed TOML of a file; empty if it is missing, or has become invalid."""
         return includes.document_of(self.content[name][1]) if name in self.content else {}
 
     def own_file(self, folder: Path) -> str:
-        """Return the name of the file with the member's own settings, once all are in `folder`."""
-        for _, named in paths.find(self.document(self.config), "node.own_file"):
-            if (name := os.path.relpath(folder / str(named), folder)) in self.content:
+        """Return the name of the file that has the settings of this member alone.
+
+        That is the file in the option `node.own_file`, or else the main file. `folder` is where the
+        files are, or will be written.
+        """
+        for _, own_file in paths.find(self.document(self.config), "node.own_file"):
+            if (name := os.path.relpath(folder / str(own_file), folder)) in self.content:
                 return name
         return self.config
 
@@ -100,9 +107,11 @@ class InvitationFiles(NamedTuple):
         return own_keys(self.document(self.config), self.document(self.own_file(folder)), folder)
 
     def without_own_keys(self, folder: Path) -> "InvitationFiles":
-        """Return these files without the `own_keys`, and without copies of those."""
-        own = {*self.own_keys(folder), *_copies_of_own_keys(self, folder)}
-        return self._replace(content={n: it for n, it in self.content.items() if n not in own})
+        """Return these files without the per-machine certificates and keys, or copies of those."""
+        excluded = {*self.own_keys(folder), *_copies_of_own_keys(self, folder)}
+        return self._replace(
+            content={name: file for name, file in self.content.items() if name not in excluded}
+        )
 
 
 _TOKEN: Final = PayloadCodec(JoinToken)
@@ -110,19 +119,23 @@ _FILES: Final = PayloadCodec(InvitationFiles)
 
 
 def secret_in_use(cluster: ClusterSettings, data_dir: Path | None) -> bytes:
-    """Return the secret with which a node seals; a read-only configuration may not have it."""
-    book = KeyBook.of(cluster.secrets)
-    kept = keyring_file(data_dir, cluster_label(cluster.name)).peek()
-    keyring = kept and book.merge(kept).keyring()
+    """Return the cluster secret with which a node encrypts.
+
+    After a rotation it may only be in the keyring in `data_dir`, if the configuration is read-only.
+    """
+    configured = KeyBook.of(cluster.secrets)
+    saved = keyring_file(data_dir, cluster_label(cluster.name)).peek()
+    keyring = saved and configured.merge(saved).keyring()
     return (keyring or cluster).secrets[0]
 
 
 def inviting_secret(
     secret: bytes, settings: Settings, revoked: frozenset[tuple[str, bytes]] = frozenset()
 ) -> bytes:
-    """Combine the cluster's `secret` with this member's admin token and private key.
+    """Derive the secret for tokens from the cluster's `secret`, the admin token and the TLS key.
 
     The files of an invitation reveal all three, so only somebody who has all three may make one.
+    `revoked` has the kind and the digest of each credential that is no longer valid.
 
     Raises:
         ValueError: one of the files cannot be read, is empty, or has a `revoked` token.
@@ -130,14 +143,15 @@ def inviting_secret(
     tls = settings.cluster.tls if settings.cluster else None
     for file in (settings.admin.token_file, tls.key if tls else None):
         if file is not None:
-            # Read the file on disk, as `meshlb invite` does, not the content that the node has
-            # cached. During `meshlb init` there is only a draft.
-            saved = Path(str(file))
-            content = read_content(saved if saved.exists() else file, open_to_read)
+            # Read the file on disk, as `meshlb invite` does: a plain `Path` bypasses the content
+            # that the node has cached in `file`. During `meshlb init`, only that content exists so
+            # far.
+            on_disk = Path(str(file))
+            content = read_content(on_disk if on_disk.exists() else file, open_to_read)
             if not content.strip():
-                raise ValueError(f"{saved}: the file is empty")
+                raise ValueError(f"{on_disk}: the file is empty")
             if (TOKEN, digest_of(content)) in revoked:
-                raise ValueError(f"{saved}: the token is revoked; put the current one there")
+                raise ValueError(f"{on_disk}: the token is revoked; put the current one there")
             secret = hmac.digest(secret, _PURPOSE + content.strip(), "sha256")
     return secret
 
@@ -158,39 +172,51 @@ def is_proof(text: str, key: bytes) -> bool:
     return text.isascii() and hmac.compare_digest(text, proof_of(key, text.partition(".")[0]))
 
 
-def files_beside(config: Path, own: str) -> InvitationFiles:
-    """Return the files that a node like this one needs.
+def files_beside(config: Path, own_host: str) -> InvitationFiles:
+    """Return the files that a node like this one needs; `own_host` is this node's host.
 
     These are the configuration and the files that it names, except for this machine's own keys.
-    Other files stay here: they may be keys too, and no push would keep their copies up to date.
+    Other files stay here: they may be keys too, and no `meshlb push` would keep their copies up to
+    date.
     """
     config = config.absolute()
     content = dict[str, tuple[int, bytes]]()
     for name in (config.name, *needed_by(config), *FOR_COMMANDS, *_ca_of_commands(config.parent)):
+        # A credential's history file lists the values that it has replaced.
         for path in (config.parent / name, history_path(config.parent / name)):
             if path == config or (path.is_file() and _is_wanted(path)):
                 with open_to_read(path) as file:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
                     content[str(path.relative_to(config.parent))] = mode, file.read()
-    return InvitationFiles(own, config.name, content).without_own_keys(config.parent)
+    return InvitationFiles(own_host, config.name, content).without_own_keys(config.parent)
 
 
 def _copies_of_own_keys(files: InvitationFiles, folder: Path) -> Iterator[str]:
-    """Yield the Redis port's files if they have the cluster or admin key under another name."""
-    common = files.document(files.config)
-    own = files.document(files.own_file(folder))
-    names = redis_keys(common, folder) & files.content.keys()
-    shared = {each for name in names for each in _identities(files.content[name][1])}
-    for table in ("cluster", "admin") if names else ():
-        for _, name in paths.find([common, own], f"*.{table}.tls.key"):
+    """Yield the Redis port's TLS files, if they contain this machine's cluster or admin key.
+
+    Those files are otherwise sent, and would reveal that key under another name.
+    """
+    main_document = files.document(files.config)
+    own_document = files.document(files.own_file(folder))
+    redis_files = redis_keys(main_document, folder) & files.content.keys()
+    redis_forms = {form for name in redis_files for form in _identities(files.content[name][1])}
+    if not redis_files:
+        return
+
+    for table in ("cluster", "admin"):
+        for _, name in paths.find([main_document, own_document], f"*.{table}.tls.key"):
             with suppress(ValueError):
                 key = read_content(folder / str(name), open_to_read)
-                if shared.intersection(_identities(key)):
-                    yield from names
+                if redis_forms.intersection(_identities(key)):
+                    yield from redis_files
 
 
 def _identities(content: bytes) -> Iterator[bytes]:
-    """Yield a file's content, and the public half of each private key in it, in any format."""
+    """Yield values by which two files with the same private key can be recognised.
+
+    These are the file's content, and the public half of each private key in it, whatever the
+    format.
+    """
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     from meshlb.config.certificates.formats import keys_in  # It is slow to import.
@@ -202,16 +228,16 @@ def _identities(content: bytes) -> Iterator[bytes]:
 
 
 def _ca_of_commands(folder: Path) -> list[str]:
-    """Return the CA that the file `environment` names, if it is readable and in `folder`."""
+    """Return the admin API's CA file, as `environment` names it, if readable and in `folder`."""
     with suppress(OSError, UnicodeError), open_to_read(folder / "environment") as file:
         for name in re.findall(r"""(?m)^MESHLB_ADMIN_CA=["']?([^"'\n]+)""", file.read().decode()):
-            if (place := place_of(name, folder)) and os.access(place, os.R_OK):
-                return [str(place.relative_to(folder))]
+            if (path := place_of(name, folder)) and os.access(path, os.R_OK):
+                return [str(path.relative_to(folder))]
     return []
 
 
 def _is_wanted(path: Path) -> bool:
-    """Return False for an unreadable file that a node can do without."""
+    """Return False for a file of `FOR_COMMANDS` that is unreadable; a node can do without it."""
     return path.name not in FOR_COMMANDS or os.access(path, os.R_OK)
 
 
@@ -221,12 +247,16 @@ def pack_files(files: InvitationFiles) -> bytes:
 
 
 def unpack_files(packed: bytes) -> InvitationFiles:
-    """Decode the files, without those whose paths leave the folder; or raise `ValueError`."""
+    """Decode the files, and drop those whose paths lead out of the configuration's folder.
+
+    Raises:
+        ValueError: `packed` is malformed.
+    """
     files = _FILES.unpack(packed)
-    here = Path("/folder")
-    places = ((place_of(name, here), file) for name, file in files.content.items())
+    folder = Path("/folder")  # Any folder will do for checking relative paths.
+    located = ((place_of(name, folder), file) for name, file in files.content.items())
     return files._replace(
-        content={str(path.relative_to(here)): file for path, file in places if path}
+        content={str(path.relative_to(folder)): file for path, file in located if path}
     )
 
 

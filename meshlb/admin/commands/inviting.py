@@ -1,4 +1,7 @@
-"""Answers `meshlb join`: checks the token's expiry, and returns this node's files, encrypted."""
+"""Answers `meshlb join`: checks the token's expiry, and returns this node's files, encrypted.
+
+The module `invitations` explains the tokens.
+"""
 
 import os
 import time
@@ -30,7 +33,7 @@ CLOCKS_APART_S = 300
 
 
 class Inviter:
-    """Gives out the files of one node; a refusal is an `AdminError`."""
+    """Gives out the files of one node; it raises `AdminError` to refuse a request."""
 
     def __init__(
         self, mesh: Mesh, config: ConfigParts, members: Callable[[], Sequence[MemberView]]
@@ -41,12 +44,15 @@ class Inviter:
         self._members = members
         self._log = InvitationLog()
         self.turn = trio.CapacityLimiter(1)
-        """Limits invitations to one thread: on a hung disk, anonymous requests could block all."""
+        """Limits invitations to one thread. If the disk hangs, anonymous requests could otherwise
+        occupy all of the node's threads.
+        """
 
     def invitation(self, until: int, proof: str) -> bytes:
         """Return the node's files, encrypted for holders of a token valid until `until`.
 
-        Call it in a thread.
+        `proof` shows that the caller has such a token, which matters only for the log. This reads
+        the disk, so call it in a thread, with `turn` as the limiter.
         """
         cluster = self._reloader.settings.cluster
         keys = self._mesh.keys
@@ -54,69 +60,92 @@ class Inviter:
             raise AdminError(
                 409, "no_cluster", "this node is not in a cluster, so it cannot be joined"
             )
+
         if not time.time() < until <= time.time() + VALID_S + CLOCKS_APART_S:
             message = "the token has expired; `meshlb invite` on a member prints a new one"
             raise AdminError(410, "expired", message)
+        # This node's clock may be behind, so also check by the median of the members' clocks.
         members = trio.from_thread.run_sync(self._members)
-        ahead_s = [each.clock_ahead_s for each in members if each.clock_ahead_s is not None]
-        if until <= time.time() + sorted(ahead_s)[len(ahead_s) // 2]:
+        clocks_ahead_s = [
+            member.clock_ahead_s for member in members if member.clock_ahead_s is not None
+        ]
+        if until <= time.time() + sorted(clocks_ahead_s)[len(clocks_ahead_s) // 2]:
             message = (
                 "the token has expired by the clocks of other members; correct the clocks, and run"
                 " `meshlb invite` again"
             )
             raise AdminError(410, "expired", message)
-        config = self._file.path
+
+        config_path = self._file.path
         try:
-            files = files_beside(config, self._mesh.membership.me.address.host)
+            files = files_beside(config_path, self._mesh.membership.me.address.host)
         except OSError as error:
-            raise AdminError(500, "unreadable", f"{config.parent}: {error.strerror}") from None
+            raise AdminError(500, "unreadable", f"{config_path.parent}: {error.strerror}") from None
         settings = self._reloader.settings
         revoked = self._reloader.credentials.revoked
         try:
             secret = inviting_secret(keys.keyring.secrets[0], settings, revoked)
         except ValueError as error:
             raise AdminError(500, "unreadable", str(error)) from None
-        alive = [(each.name, each.address) for each in members if each.state == "alive"]
+
+        alive = [(member.name, member.address) for member in members if member.state == "alive"]
         files = self._with_secrets(files._replace(members=tuple(alive)), keys)
         files = self._with_revoked(files)
-        keys.refuse_in_lockdown()  # Only now, as the files may have been replaced meanwhile.
+        # Refuse while stolen secrets are being replaced. This is checked after reading the files,
+        # as they may have got the new secret meanwhile.
+        keys.refuse_in_lockdown()
+
         key = key_of(secret, cluster.name, until)
-        valid = proof if is_proof(proof, key) else None
-        trio.from_thread.run_sync(self._log.sent, until, valid)
+        valid_proof = proof if is_proof(proof, key) else None
+        trio.from_thread.run_sync(self._log.sent, until, valid_proof)
         return seal(files, key)
 
     def _with_revoked(self, files: InvitationFiles) -> InvitationFiles:
-        """Add revoked credentials to the copied history files, which a tool may have deleted."""
+        """Add all revoked credentials to the history files that are sent.
+
+        A history file lists the digests of the values that a credential has replaced. A tool may
+        have deleted it from this node's disk, although the node still knows the revoked values.
+        """
         credentials = self._reloader.credentials
         content = {**files.content}
         histories = [read_history(file.path) for file in credentials.files]
-        listed = {it.old for history in histories for it in history if it.is_finished}
+        listed = {
+            replacement.old
+            for history in histories
+            for replacement in history
+            if replacement.is_finished
+        }
         for file in credentials.files:
             name = os.path.relpath(file.path, self._file.path.parent)
-            lost = {old for kind, old in credentials.revoked if kind == file.kind} - listed
-            if lost and name in content:
-                added = (Replacement(old, old, is_finished=True) for old in sorted(lost))
+            revoked = {digest for kind, digest in credentials.revoked if kind == file.kind}
+            unlisted = revoked - listed
+            if unlisted and name in content:
+                added = (
+                    Replacement(digest, digest, is_finished=True) for digest in sorted(unlisted)
+                )
                 text = history_content((*added, *read_history(file.path)))
-                content[str(history_path(Path(name)))] = content[name][0], text
+                mode = content[name][0]
+                content[str(history_path(Path(name)))] = mode, text
         return files._replace(content=content)
 
     def _with_secrets(self, files: InvitationFiles, keys: ClusterKeys) -> InvitationFiles:
-        """Put the secrets in use into the copy of a `secrets_file` that is out of date."""
+        """Put the secrets in use into the `secrets_file` that is sent, if that is out of date."""
         cluster = self._reloader.settings.cluster
         folder = self._file.path.parent
         assert cluster is not None
         secrets = keys.keyring.secrets
         if (path := cluster.secrets_file) is None:
+            # The secrets are in the configuration itself, which is sent unchanged.
             if {*cluster.secrets}.isdisjoint(secrets):
                 message = (
                     "the member's `cluster.secrets` were all replaced; move them into a"
                     " `secrets_file`, and reload"
                 )
                 raise AdminError(409, "not_in_file", message)
-        elif (
-            name := os.path.relpath(path, folder)
-        ) in files.content and cluster.secrets != secrets:
-            new = with_secrets(path, secrets, keys.note_for(secrets))
-            file = files.content[name][0], new.content
-            return files._replace(content={**files.content, name: file})
+        else:
+            name = os.path.relpath(path, folder)
+            if name in files.content and cluster.secrets != secrets:
+                updated = with_secrets(path, secrets, keys.note_for(secrets))
+                mode = files.content[name][0]
+                return files._replace(content={**files.content, name: (mode, updated.content)})
         return files

@@ -1,7 +1,10 @@
-"""Commands that change the cluster's secrets: sent to all members, and awaited.
+"""The `meshlb keys` commands, which change the cluster's secrets and wait for all members.
 
 A rotation has three steps: `install` a new secret everywhere, `use` it to seal (encrypt), and
 `remove` the old one. `meshlb.cluster.secrets` has the rules for when each step is safe.
+
+Each member reports its `KeyringState`: which secrets it holds, and with which one it seals. A
+command counts as acknowledged once that report shows its effect.
 
 Spec: protocol/spec/sealing.md, "Commands".
 """
@@ -29,7 +32,7 @@ ACK_S_MAX: Final = 3.0
 """How long a command waits for all live members to acknowledge it."""
 
 STEP_S_MAX: Final = 15.0
-"""How long a step of a whole rotation waits for the members; then the rotation stops."""
+"""How long each step of `rotate` waits for the members; then the rotation stops."""
 
 ACK_POLL_S: Final = 0.01
 
@@ -79,6 +82,7 @@ class KeyCommands:
         """Make all members seal with a secret; refuse while a live member lacks it."""
         keys = self._cluster_keys()
         if not force and key_id in keys.keyring.key_ids:
+            # The install may have been done at another node, so wait for the members' reports.
             await self._followed(lambda report: key_id in report.held)
         with _refusals():
             keys.use(key_id, live=self._names_of(*LIVE), force=force)
@@ -87,6 +91,7 @@ class KeyCommands:
     async def remove(self, key_id: KeyId, *, force: bool) -> KeyStep:
         """Make all members forget a secret; refuse while a member may still need it."""
         keys = self._cluster_keys()
+        # The first id is that of the secret which seals, and `keys.remove` refuses to remove it.
         if not force and key_id in keys.keyring.key_ids[1:]:
             await self._followed(lambda report: report.sealing != key_id)
             self._refuse_for_cookies(key_id, keys.replacement_of(key_id))
@@ -94,43 +99,58 @@ class KeyCommands:
             keys.remove(key_id, members=self._expected(), force=force)
         return await self._acknowledged(key_id, lambda report: key_id not in report.held)
 
-    async def rotate(self, given: ClusterSecret | None, *, force: bool) -> KeyStep:
-        """Replace all secrets with `given`, or with a random one; existing cookies stay valid.
+    async def rotate(self, new_secret: ClusterSecret | None, *, force: bool) -> KeyStep:
+        """Replace all secrets with `new_secret`, or with a random one; existing cookies stay valid.
 
-        With `force`, proceed even if members are away or cannot update their secrets files.
+        With `force`, proceed even if members are unreachable, or cannot update their secrets files.
         """
         keys = self._cluster_keys()
         self._refuse_unless_all_can_rotate(force=force)
-        secret = given or ClusterSecret(os.urandom(CLUSTER_SECRET_BYTES))
-        older = {key_id_of(each): each for each in keys.keyring.secrets if each != secret}
+        secret = new_secret or ClusterSecret(os.urandom(CLUSTER_SECRET_BYTES))
+        old_secrets = {key_id_of(old): old for old in keys.keyring.secrets if old != secret}
+
+        # Install the new secret, have each member save it in its `secrets_file`, and use it.
         with _refusals():
-            new = keys.install(secret, self._expected())
+            new_id = keys.install(secret, self._expected())
             keys.take_over_files()
             try:
-                await self._require(lambda report: new in report.held and _updates_file(report))
+                await self._require(lambda report: new_id in report.held and _updates_file(report))
                 if not force:
-                    self._refuse_unless_in_files(new)
+                    self._refuse_unless_in_files(new_id)
             except AdminError:
-                if given is None:
-                    keys.remove(new, members=(), force=True)
+                if new_secret is None:  # A further attempt makes another random secret.
+                    keys.remove(new_id, members=(), force=True)
                 raise
-            keys.use(new, live=self._names_of(*LIVE), force=False)
-        await self._require(lambda report: report.sealing == new)
+            keys.use(new_id, live=self._names_of(*LIVE), force=False)
+        await self._require(lambda report: report.sealing == new_id)
+
+        # Drop all other secrets. The members may have changed during the waits.
         self._refuse_unless_all_can_rotate(force=force)
         with _refusals():  # Some secrets may be configured at other members only.
             for key_id in {*keys.known(self._expected())} - {*keys.keyring.key_ids}:
                 keys.remove(key_id, members=(), force=True)
-        keys.retire(older.values())
-        return await self._acknowledged(new, lambda report: older.keys().isdisjoint(report.held))
+        keys.retire(old_secrets.values())  # Unlike `remove`, this keeps their cookies valid.
+        return await self._acknowledged(
+            new_id, lambda report: old_secrets.keys().isdisjoint(report.held)
+        )
 
     def _refuse_unless_all_can_rotate(self, *, force: bool) -> None:
-        live = {it.name: it.versions.features for it in self._mesh.members() if it.is_live}
-        if older := [name for name in live if Feature.COOKIE_KEYS not in live[name]]:
+        live_features = {
+            member.name: member.versions.features
+            for member in self._mesh.members()
+            if member.is_live
+        }
+        too_old = [name for name in live_features if Feature.COOKIE_KEYS not in live_features[name]]
+        if too_old:
             remedy = "upgrade first, or use `meshlb keys install`, `use` and `remove`"
-            raise _stopped("older_release", older, f"releases up to 0.4.1 cannot do this; {remedy}")
-        if (away := self._expected() - live.keys()) and not force:
+            raise _stopped(
+                "older_release", too_old, f"releases up to 0.4.1 cannot do this; {remedy}"
+            )
+        if (unreachable := self._expected() - live_features.keys()) and not force:
             remedy = "start it, or run `meshlb forget` if it will not return"
-            raise _stopped("in_use", away, f"a member that is away would be locked out; {remedy}")
+            raise _stopped(
+                "in_use", unreachable, f"a member that is away would be locked out; {remedy}"
+            )
 
     def _refuse_unless_in_files(self, new: KeyId) -> None:
         if names := self._lacking(lambda report: new in report.in_file, *LIVE):
@@ -142,15 +162,26 @@ class KeyCommands:
                 " `meshlb keys rotate secret -`; or use --force",
             )
 
-    async def _require(self, has_followed: Callable[[KeyringState], bool]) -> None:
-        await self._followed(has_followed, STEP_S_MAX)
-        if names := self._lacking(has_followed, *LIVE):
+    async def _require(self, has_applied: Callable[[KeyringState], bool]) -> None:
+        """Wait until all live members have applied a step of `rotate`, or raise `AdminError`."""
+        await self._followed(has_applied, STEP_S_MAX)
+        if names := self._lacking(has_applied, *LIVE):
             remedy = "see `meshlb status`, and then run the command again"
             raise _stopped("not_installed", names, f"a step was not confirmed; {remedy}")
 
     async def theft(self, new: KeyId, *, force: bool, push: int | None) -> TheftView:
-        """Return how far the replacement of stolen secrets is; with `force`, wait for no member."""
+        """Wait for the replacement of stolen secrets, and return how far it has come.
+
+        The node stays in lockdown until the members have the new secret, and it has dropped the
+        stolen ones.
+
+        Args:
+            new: the id of the new secret, which the command has written to this node's files.
+            force: drop the stolen secrets now, although members lack the new one.
+            push: the number of this node's last configuration push, for the response.
+        """
         keys = self._mesh.keys
+        # Once the theft has been dealt with, the new secret is the one that seals.
         if keys is None or new != (keys.theft.new_id if keys.theft else keys.keyring.key_ids[0]):
             message = "this node does not use that folder; check --admin and --folder"
             raise AdminError(409, "other_node", message)
@@ -160,6 +191,7 @@ class KeyCommands:
         def waiting_for() -> tuple[NodeName, ...]:
             return keys.waiting_for(members_with_secret(self._mesh.membership))
 
+        # Respond at once if members lack the new secret, as the operator has to bring it to them.
         await Waiter().until(
             lambda: bool(waiting_for()) or not keys.is_locked_down,
             timeout_s=STEP_S_MAX,
@@ -175,10 +207,15 @@ class KeyCommands:
         return frozenset((*self._mesh.membership.voters, *self._names_of(*LIVE, MemberState.DEAD)))
 
     def _refuse_for_cookies(self, key_id: KeyId, replacement: KeyOverride | None) -> None:
-        """Refuse while clients may still return with cookies that this secret has sealed."""
+        """Refuse while clients may still return with cookies that this secret has sealed.
+
+        `replacement` is the `use` command after which the secret has sealed no more cookies, if
+        any.
+        """
         if replacement is None:
             return
-        # Only a clock that is behind is corrected: one that is ahead may have jumped since then.
+        # The command's timestamp is by the clock of the node that got it. It is corrected only if
+        # that clock is behind: one that is ahead may have jumped since then.
         behind_s = max(0.0, -(self._ahead_s(replacement.by) or 0.0))
         left_s = replacement.stamp_ms / 1_000 + behind_s + self._cookies_last_s() - time.time()
         if left_s > 0:
@@ -190,6 +227,7 @@ class KeyCommands:
             )
 
     def _cluster_keys(self) -> ClusterKeys:
+        """Return the cluster's secrets; refuse without a cluster, or while they count as stolen."""
         if self._mesh.keys is None:
             raise AdminError(
                 409, "alone", "this node is not part of a cluster, so it has no cluster secrets"
@@ -198,35 +236,36 @@ class KeyCommands:
         return self._mesh.keys
 
     async def _followed(
-        self, has_followed: Callable[[KeyringState], bool], timeout_s: float = ACK_S_MAX
+        self, has_applied: Callable[[KeyringState], bool], timeout_s: float = ACK_S_MAX
     ) -> None:
-        """Wait until all live members have carried out a command, or for `timeout_s`.
+        """Wait until `has_applied` is true for the report of each live member, or for `timeout_s`.
 
-        Also called before a command: the previous one may have been given at another node, which
-        has heard from members that this node has not heard from yet.
+        This is also called before a command. The previous command may have been given at another
+        node, which has got the members' reports earlier than this one.
         """
         await Waiter().until(
-            lambda: not self._lacking(has_followed, *LIVE), timeout_s=timeout_s, poll_s=ACK_POLL_S
+            lambda: not self._lacking(has_applied, *LIVE), timeout_s=timeout_s, poll_s=ACK_POLL_S
         )
 
     def _lacking(
-        self, has_followed: Callable[[KeyringState], bool], *states: MemberState
+        self, has_applied: Callable[[KeyringState], bool], *states: MemberState
     ) -> set[NodeName]:
+        """Return the members in `states` whose report is missing, or does not show the command."""
         keys = self._cluster_keys()
         return {
             name
             for name in self._names_of(*states)
-            if (report := keys.report(name)) is None or not has_followed(report)
+            if (report := keys.report(name)) is None or not has_applied(report)
         }
 
     async def _acknowledged(
-        self, key_id: KeyId, has_followed: Callable[[KeyringState], bool]
+        self, key_id: KeyId, has_applied: Callable[[KeyringState], bool]
     ) -> KeyStep:
-        """Wait as `_followed` does, and list the members that have carried out the command."""
-        await self._mesh.disk.wait()  # Only then do the others hear of the command.
-        await self._followed(has_followed)
-        waiting_for = self._lacking(has_followed, *LIVE)
-        away = self._lacking(has_followed, MemberState.DEAD)
+        """Wait briefly for the members to apply a command, and return which of them have."""
+        await self._mesh.disk.wait()  # The others get the command only once it is saved here.
+        await self._followed(has_applied)
+        waiting_for = self._lacking(has_applied, *LIVE)
+        away = self._lacking(has_applied, MemberState.DEAD)
         done = set(self._names_of(*LIVE, MemberState.DEAD)) - waiting_for - away
         return KeyStep(
             id=key_id.hex(),
@@ -254,10 +293,15 @@ def _stopped(code: str, members: Iterable[NodeName], reason: str) -> AdminError:
 
 
 def _updates_file(report: KeyringState) -> bool:
-    return any(each.key_id == FILES_FOLLOW for each in report.removed)
+    """Return whether a member has agreed to keep its `secrets_file` up to date.
+
+    That flag is replicated as the removal of a dummy key.
+    """
+    return any(removal.key_id == FILES_FOLLOW for removal in report.removed)
 
 
 def _use_of(report: KeyringState | None, key_id: KeyId) -> str:
+    """Return the word that `meshlb keys list` shows for a secret at the member of `report`."""
     if report is None:
         return "unknown"
     if report.sealing == key_id:

@@ -1,6 +1,6 @@
-"""The listeners of a node with their routes, as the admin API lists them.
+"""Describes the listeners of a node with their routes, for `GET /v1/listeners`.
 
-A route's conditions and options are only named, as their values may be secret.
+A route's conditions and options are listed by name only, as their values may be secret.
 """
 
 from collections.abc import Iterator, Mapping
@@ -28,16 +28,16 @@ def listener_view(
 ) -> ListenerView | None:
     """Return a listener with its first `limit` routes that contain `match`; None if none does.
 
-    All routes match if the listener's own name or address does. The keys of `clients` are
-    `(listener,)` and `(listener, route)`.
+    All routes match if the listener's own name or address does. `clients` has the recent outcomes
+    of clients, under the keys `(listener name,)` and `(listener name, host + path)`.
     """
-    is_wanted = match in f"{settings.name}\n{address}".lower()
+    listener_matches = match in f"{settings.name}\n{address}".lower()
     matching = [
         (host, path, target, route)
         for host, path, target, route in _routes(settings)
-        if is_wanted or match in f"{host}{path}\n{target}".lower()
+        if listener_matches or match in f"{host}{path}\n{target}".lower()
     ]
-    if not (is_wanted or matching):
+    if not (listener_matches or matching):
         return None
     return ListenerView(
         name=settings.name,

@@ -1,4 +1,8 @@
-"""The admin API's commands that mute findings."""
+"""The commands that mute findings, which are the problems that `meshlb status` reports.
+
+A mute is replicated to all nodes as an override. As overrides are limited in number, the mutes
+share `MUTES_MAX` numbered slots.
+"""
 
 import math
 import time
@@ -43,7 +47,7 @@ class EndedMute(ReceiptView):
 
 
 class MuteCommands:
-    """Lists, begins and ends mutes; a `target` is a kind, or the id of a finding."""
+    """Lists, begins and ends mutes; a `target` is a kind of finding, or the id of one finding."""
 
     def __init__(
         self,
@@ -60,42 +64,69 @@ class MuteCommands:
         return [_view(mute) for mute in sorted(self._in_force().values())]
 
     async def mute(self, target: str, for_s: object) -> NewMute:
-        """Mute `target` on all nodes, in place of an earlier mute of it."""
+        """Mute `target` on all nodes, in place of an earlier mute of it.
+
+        `for_s` is the duration as the request's JSON has it, and is checked here.
+        """
         if type(for_s) is not int or not 1 <= for_s <= MUTE_S_MAX:
             message = f"a mute must last from 1 second to {MUTE_S_MAX // 86_400} days"
             raise AdminError(400, "bad_request", f"{message} (`for_s`, in whole seconds)")
-        found = [
-            after_grace(it).with_incident(muted_until=None)
-            for it in self._cluster_findings.current()
+
+        # A warning that becomes an error after its grace period is treated as that error, so that
+        # the mute does not end then.
+        findings = [
+            after_grace(finding).with_incident(muted_until=None)
+            for finding in self._cluster_findings.current()
         ]
-        former = former_ids(found)
-        matching = [each for each in found if target in (each.id, each.kind, former[each.id])]
-        matching += [each for each, _ in summaries(found) if each.id == target]
+        # The target may also be a finding's id in releases up to 0.4.1, or the id of the summary
+        # of a pool's dead backends.
+        former_id_of = former_ids(findings)
+        matching = [
+            finding
+            for finding in findings
+            if target in (finding.id, finding.kind, former_id_of[finding.id])
+        ]
+        matching += [summary for summary, _ in summaries(findings) if summary.id == target]
         if not matching and target not in KINDS:
             message = (
                 f"expected the id of a finding in `meshlb status`, or a kind; found {target!r}."
                 f" The kinds are: {', '.join(sorted(KINDS))}"
             )
             raise AdminError(404, "unknown_finding", message)
+
+        # Reuse the target's slots if it is muted already; otherwise take a free one, if any.
         slots = self._slots_of(target) or [*filter(None, [free_slot(target, self._in_force())])]
         if not slots:
             message = f"a cluster keeps at most {MUTES_MAX} mutes; unmute some, and mute their kind"
             raise AdminError(409, "too_many", message)
-        is_warning = {each.severity for each in matching if each.kind != target} == {WARNING}
-        backends = sum(each.extent for each in matching if each.id == target)
+
+        # A finding that is muted by its id is reported again if it gets worse: if a warning becomes
+        # an error, or if it affects more backends. The mute of a whole kind has no such limits.
+        severities = {finding.severity for finding in matching if finding.kind != target}
+        is_warning = severities == {WARNING}
+        affected_backends = sum(finding.extent for finding in matching if finding.id == target)
         now = math.ceil(time.time())
-        mute = Mute(target, now, now + for_s, covers_errors=not is_warning, backends=backends)
+        mute = Mute(
+            target, now, now + for_s, covers_errors=not is_warning, backends=affected_backends
+        )
         return {**_view(mute), "findings": len(matching), **await self._write(slots, mute)}
 
     async def unmute(self, target: str) -> EndedMute:
         """End the mute of `target` on all nodes, and say which other mutes still hide it."""
         if not (slots := self._slots_of(target)):
-            muted = ", ".join(each["target"] for each in self.all()) or "none"
+            muted = ", ".join(view["target"] for view in self.all()) or "none"
             raise AdminError(404, "not_muted", f"{target!r} has no mute; the mutes are: {muted}")
+        # Overwrite the mute with one that has ended long ago.
         receipt = await self._write(slots, Mute(target, 0, 0, covers_errors=False))
+
+        # A finding's id begins with its kind and a dash, so either may cover the other.
         others = sorted(mute.target for mute in self._in_force().values())
-        still = [it for it in others if it.startswith(f"{target}-") or target.startswith(f"{it}-")]
-        return {"target": target, "still_muted": still, **receipt}
+        overlapping = [
+            other
+            for other in others
+            if other.startswith(f"{target}-") or target.startswith(f"{other}-")
+        ]
+        return {"target": target, "still_muted": overlapping, **receipt}
 
     def _in_force(self) -> dict[str, Mute]:
         return mutes_in_force(self._overrides, time.time())
@@ -104,6 +135,7 @@ class MuteCommands:
         return [slot for slot, mute in self._in_force().items() if mute.target == target]
 
     async def _write(self, slots: list[str], mute: Mute) -> ReceiptView:
+        """Store `mute` in each of `slots` on all nodes; return which members acknowledged it."""
         return receipt_view(merged([await self._override(MUTE, slot, "", mute) for slot in slots]))
 
 

@@ -1,4 +1,8 @@
-"""Overrides a state or a setting on all nodes, or says why that is refused."""
+"""Sets overrides on all nodes, and turns refusals into errors of the admin API.
+
+An override is a state or a setting, such as a backend's weight, that a command has set. It takes
+precedence over the configuration file. The API calls it an order.
+"""
 
 from collections.abc import Sequence
 from typing import TypedDict, TypeVar
@@ -24,7 +28,7 @@ class ReceiptView(TypedDict):
 
 
 def receipt_view(receipt: Receipt) -> ReceiptView:
-    """Return the fields that a receipt adds to a response."""
+    """Return the fields of a response that say which members have acknowledged a broadcast."""
     return {
         "acknowledged": receipt.acknowledged,
         "waiting_for": receipt.waiting_for,
@@ -45,9 +49,12 @@ async def override_states(
 async def override_setting(
     mesh: Mesh, setting: Setting[T], scope: str, name: str, value: T | None
 ) -> Receipt:
-    """Override a setting, cluster-wide; with None, the configuration applies again."""
-    if value is not None and (older := mesh.lacking(Feature.SETTINGS)):
-        raise too_old(older, f"`meshlb {setting.name}`")
+    """Override a setting, cluster-wide; with None, the configuration applies again.
+
+    `scope` and `name` say what the setting is for, such as a pool and one of its backends.
+    """
+    if value is not None and (too_old_members := mesh.lacking(Feature.SETTINGS)):
+        raise too_old(too_old_members, f"`meshlb {setting.name}`")
     try:
         return await mesh.override_setting(setting, scope, name, value)
     except OverrideLimitError as error:

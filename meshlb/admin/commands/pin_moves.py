@@ -1,4 +1,8 @@
-"""Moves pins to other backends for an operator, as a drain and the rebalance of a pool do."""
+"""Moves pins to other backends for an operator, as a drain and the rebalance of a pool do.
+
+A pin is the stick table's entry for a session. It moves by a claim, which is a request that the
+cluster agree on the session's backend.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -14,13 +18,15 @@ from meshlb.upstream.backend import Backend
 from meshlb.upstream.pool import Pool
 
 PINS_PER_TURN_MAX: Final = 2_000
-"""The most records that a search looks at before other tasks get their turn."""
+"""The most records that a search of the stick table reads before other tasks may run."""
 
 CLAIMS_MAX: Final = 32
 """The most pins that move at a time, so that the claims of clients do not queue behind them."""
 
 WRITES_S_MAX: Final = 10.0
-"""How long a step waits for the running writes of its rooms, unless `finish_time` is shorter."""
+"""How long a move waits for the write requests of rooms (sessions that many clients share) to
+finish, unless the option `finish_time` is shorter.
+"""
 
 WRITES_POLL_S: Final = 0.25
 
@@ -30,30 +36,38 @@ Redirect = Callable[[Proposal], Proposal]
 
 def targets_in(pool: Pool) -> list[Backend]:
     """Return the backends to which sessions may be moved."""
-    # Use only the backup tier; this node's zone says nothing of clients.
-    level, _ = pool.chooser.balancer.first
+    # A precedence is a backend's backup tier, and whether it is in another zone than this node.
+    # Use only the tier that now gets new sessions, since the clients may be at any node.
+    active_tier, _ = pool.chooser.balancer.first
     targets = [
-        each
-        for each in pool.backends.values()
-        if each.accepts_new and each.is_sticky and each.precedence[0] == level
+        backend
+        for backend in pool.backends.values()
+        if backend.accepts_new and backend.is_sticky and backend.precedence[0] == active_tier
     ]
-    # Prefer backends that are open in all pools that share sessions, or these would move again.
-    return [
-        each
-        for each in targets
-        if all(other.backends[each.name].accepts_new for other in pool.sharing(each.name))
-    ] or targets
+
+    # Several pools may share their sessions. Prefer the backends that take new sessions in all of
+    # these pools, or the sessions would move again.
+    preferred = [
+        backend
+        for backend in targets
+        if all(other.backends[backend.name].accepts_new for other in pool.sharing(backend.name))
+    ]
+    return preferred or targets
 
 
 async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect: Redirect) -> int:
-    """Move the live ones among `pins`, and return how many have moved."""
-    rest = iter(pins)
+    """Move those of `pins` that have not expired, and return how many have moved.
+
+    Raises:
+        AdminError: the cluster has no majority to agree on a move; some pins may have moved.
+    """
+    remaining = iter(pins)  # All tasks take their pins from this one iterator.
     moved = 0
     refusal = ""
 
-    async def move_some() -> None:
+    async def move_remaining() -> None:
         nonlocal moved, refusal
-        for key, pin in rest:
+        for key, pin in remaining:
             now = mesh.clock.now()
             if refusal or not pin.is_live(now):
                 continue
@@ -64,13 +78,14 @@ async def move_pins(mesh: Mesh, pins: Sequence[tuple[SessionKey, Pin]], redirect
             )
             try:
                 agreed = await mesh.table.claim(proposal)
-                moved += agreed.backend != pin.backend
+                if agreed.backend != pin.backend:
+                    moved += 1
             except NoQuorumError as error:
                 refusal = str(error)
 
     async with trio.open_nursery() as nursery:
         for _ in range(min(CLAIMS_MAX, len(pins))):
-            nursery.start_soon(move_some)
+            nursery.start_soon(move_remaining)
     if refusal:
         raise AdminError(409, "no_majority", f"sessions cannot be moved: {refusal}")
     return moved

@@ -1,4 +1,11 @@
-"""Searches, explains and deletes pins. A key is given as the client sends it, or by its hash."""
+"""Lists, explains and deletes pins, the stick table's entries, for an operator.
+
+The operator gives a session key as the client sends it, or by its hash. There are two special
+cases:
+
+- The clients of forward proxies are pinned to IP addresses, in the pseudo-pool `FORWARD`.
+- A session with meshlb's own cookie may have no pin yet, because the cookie names its backend.
+"""
 
 import re
 from collections.abc import Sequence
@@ -32,7 +39,7 @@ _is_hash = re.compile(r"(?:[0-9a-fA-F]{2}){8,16}").fullmatch
 
 
 class PinCommands:
-    """Answers from this node's replica of the table; a refusal is an `AdminError`."""
+    """Answers from this node's replica of the stick table; it refuses with `AdminError`."""
 
     def __init__(self, mesh: Mesh, store: LmdbPins, serving: Serving) -> None:
         self._mesh = mesh
@@ -43,30 +50,35 @@ class PinCommands:
         self, pool: PoolName | None, backend: BackendName | None, limit: int
     ) -> tuple[PinView, ...]:
         """Return at most `limit` live pins, of one pool or backend if given."""
-        shown = backend
+        requested_backend = backend
         if pool == FORWARD and backend is not None:
-            backend = code_of(backend)  # Several addresses may have this code.
-        # Stop searching once all pins have been found.
-        there = sum(
+            # These pins store a short code for the IP address. Several addresses may have the same
+            # code, so the results are filtered by `requested_backend` again.
+            backend = code_of(backend)
+
+        # Count the matching pins first, so that the scan can stop once it has found them all.
+        stored_count = sum(
             count
-            for (in_pool, at), count in self._store.counts().items()
-            if pool in (None, in_pool)
-            and (_is_listed(in_pool, at) if backend is None else at == backend)
+            for (pin_pool, pin_backend), count in self._store.counts().items()
+            if pool in (None, pin_pool)
+            and (_is_listed(pin_pool, pin_backend) if backend is None else pin_backend == backend)
         )
-        limit = min(limit, there)
+        limit = min(limit, stored_count)
+
         found: list[PinView] = []
         after: SessionKey | None = None
-        looks = SCAN_PINS
+        scan_size = SCAN_PINS
         while len(found) < limit:
-            page, after = self._store.search(pool, backend, after, looks)
-            looks = SCAN_PINS if len(page) > SCAN_PINS // 4 else SEARCHED_PINS
+            page, after = self._store.search(pool, backend, after, scan_size)
+            # Skipping a record is much cheaper than returning it, so read more if few match.
+            scan_size = SCAN_PINS if len(page) > SCAN_PINS // 4 else SEARCHED_PINS
             now = self._mesh.clock.now()
             live = (
                 PinView(**self._fields_of(key, pin, now))
                 for key, pin in page
                 if pin.is_live(now) and _is_listed(pin.pool, pin.backend)
             )
-            wanted = (each for each in live if shown in (None, each.backend))
+            wanted = (view for view in live if requested_backend in (None, view.backend))
             found += islice(wanted, limit - len(found))
             if after is None:
                 break
@@ -74,42 +86,52 @@ class PinCommands:
         return tuple(found)
 
     def explain(self, pool: PoolName, key: str) -> Explanation | None:
-        """Return the details of the pin of `key`, which is written as a client sends it."""
+        """Return the details of the pin of `key`; None if it has neither a pin nor a cookie."""
         now = self._mesh.clock.now()
-        if (known := self._find_forward(pool, key)) is not None:
-            fields = self._fields_of(*known, now)
-            return self._explanation(known[0], **fields, backend_state="not probed")
+        if (key_and_pin := self._find_forward(pool, key)) is not None:
+            fields = self._fields_of(*key_and_pin, now)
+            return self._explanation(key_and_pin[0], **fields, backend_state="not probed")
         if pool == FORWARD:
             return None
-        found = pool_named(self._serving, pool)
-        if (known := self._find(found, key)) is not None:
-            session_key, name, fields = known[0], known[1].backend, _pin_fields(*known, now)
-            found = self._serving.plane.pools.get(known[1].pool, found)  # A hash names its pool.
-        elif (unrecorded := self._find_unrecorded(found, key)) is not None:
+
+        session_pool = pool_named(self._serving, pool)
+        if (key_and_pin := self._find(session_pool, key)) is not None:
+            session_key, pin = key_and_pin
+            backend_name = pin.backend
+            fields = _pin_fields(session_key, pin, now)
+            # A key that is given by its hash may belong to another pool.
+            session_pool = self._serving.plane.pools.get(pin.pool, session_pool)
+        elif (unrecorded := self._find_unrecorded(session_pool, key)) is not None:
             proposal, cookie = unrecorded
             session_key = cookie.key
-            name = cookie.backend
+            backend_name = cookie.backend
             fields = _cookie_fields(cookie, proposal, now)
         else:
             return None
-        sessions = found.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
-        matching = [each.rule for each in sessions if each.key == session_key]
-        fields["rule"] = _configured_source(fields["by"], matching or _rules_of(found))
-        backend = found.backends.get(name)
+
+        # Find the sticky rules that lead from `key` to this session; for a hash there are none.
+        sessions = session_pool.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
+        matching_rules = [session.rule for session in sessions if session.key == session_key]
+        fields["rule"] = _configured_source(fields["by"], matching_rules or _rules_of(session_pool))
+
+        backend = session_pool.backends.get(backend_name)
         state = backend.state.value if backend is not None else "removed"
-        endpoint = "" if backend is None else found.connector.endpoints.of(session_key, backend)
-        reserve = found.reserve().get(name, "")
+        endpoint = (
+            "" if backend is None else session_pool.connector.endpoints.of(session_key, backend)
+        )
+        reserve_reason = session_pool.reserve().get(backend_name, "")
         return self._explanation(
-            session_key, **fields, backend_state=state, reserve=reserve, endpoint=endpoint
+            session_key, **fields, backend_state=state, reserve=reserve_reason, endpoint=endpoint
         )
 
     def _fields_of(self, key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:
-        """Return `_pin_fields`; the backend of a forward proxy's client is an IP address."""
-        ip = pinned_address(key, pin, lambda each: self._mesh.table.look_up(each, now))
+        """Return the fields of a `PinView`; for a forward proxy, the backend is an IP address."""
+        ip = pinned_address(key, pin, lambda other_key: self._mesh.table.look_up(other_key, now))
         rule = _configured_source(pin.by.value, _rules_of(self._serving.plane.pools.get(pin.pool)))
         return _pin_fields(key, pin, now) | {"backend": ip or pin.backend, "rule": rule}
 
     def _explanation(self, session_key: SessionKey, **fields: Any) -> Explanation:
+        """Add to `fields` the two nodes that agree on the key's pin, and the pin's history."""
         primary, backup = self._mesh.holders(session_key)
         notes = self._mesh.pins.history.of(session_key)
         return Explanation(
@@ -120,36 +142,45 @@ class PinCommands:
         )
 
     async def unpin(self, pool: PoolName, key: str) -> bool:
-        """Delete the pin of `key` in the whole cluster; False if there was none."""
+        """Delete the pin of `key` in the whole cluster, and sync the disk; False if it had none."""
         if not self._unpin(pool, key):
             return False
         store = self._store
-        if (reason := store.degraded) is None:
+        if (why_not_saved := store.degraded) is None:
             try:
                 await trio.to_thread.run_sync(store.sync)
-            except (StoreError, RuntimeError) as error:  # The latter: no thread can be started.
-                reason = str(error)
-        if reason is not None:
+            except (StoreError, RuntimeError) as error:  # RuntimeError: no thread can be started.
+                why_not_saved = str(error)
+        if why_not_saved is not None:
             raise AdminError(
                 503,
                 "not_saved",
-                f"the key is unpinned, but not on this node's disk ({reason}); make room there,"
-                " or the pin may return after a crash",
+                f"the key is unpinned, but not on this node's disk ({why_not_saved}); make room"
+                " there, or the pin may return after a crash",
             )
         return True
 
     def _unpin(self, pool: PoolName, key: str) -> bool:
-        if (known := self._find_forward(pool, key)) is not None or pool == FORWARD:
-            return known is not None and self._mesh.table.unpin(known[0])
-        found = pool_named(self._serving, pool)
-        if (unrecorded := self._find_unrecorded(found, key)) is not None:
-            proposal, cookie = unrecorded  # Only a tombstone keeps the cookie from being followed.
+        """Replace the pins of `key` with tombstones; return whether it had any."""
+        key_and_pin = self._find_forward(pool, key)
+        if key_and_pin is not None or pool == FORWARD:
+            return key_and_pin is not None and self._mesh.table.unpin(key_and_pin[0])
+
+        session_pool = pool_named(self._serving, pool)
+        if (unrecorded := self._find_unrecorded(session_pool, key)) is not None:
+            # Only a tombstone keeps the cookie from being followed. So create the cookie's pin,
+            # which the loop below removes.
+            proposal, cookie = unrecorded
             self._mesh.table.create_unclaimed(proposal, epoch=cookie.epoch)
+
+        # Partners share their sessions (the option `sessions_of`), but each may have its own pin
+        # from before that option was set.
         was_pinned = False
-        for each in (found, *found.partners):  # Each may have a pin from before `sessions_of`.
-            if (known := self._find(each, key)) is not None:
-                self._mesh.table.unpin(endpoint_key(known[0]))
-                was_pinned |= self._mesh.table.unpin(known[0])
+        for sharing_pool in (session_pool, *session_pool.partners):
+            if (key_and_pin := self._find(sharing_pool, key)) is not None:
+                # A second pin may bind the session to one of the backend's IP addresses.
+                self._mesh.table.unpin(endpoint_key(key_and_pin[0]))
+                was_pinned |= self._mesh.table.unpin(key_and_pin[0])
         return was_pinned
 
     def _find(self, pool: Pool, key: str) -> tuple[SessionKey, Pin] | None:
@@ -159,42 +190,51 @@ class PinCommands:
         """
         now = self._mesh.clock.now()
         sessions = pool.chooser.sessions.of_text(key.encode(errors="surrogateescape"), now)
-        for candidate in (*(each.key for each in sessions), *self._keys_beginning_with(key)):
+        for candidate in (*(session.key for session in sessions), *self._keys_beginning_with(key)):
             if (pin := self._mesh.table.look_up(candidate, now)) is not None:
                 return candidate, pin
         return None
 
     def _find_forward(self, pool: PoolName, key: str) -> tuple[SessionKey, Pin] | None:
-        """Do as `_find`, for a client of a forward proxy. A hash is found whatever `pool` is."""
-        keys = self._keys_beginning_with(key)
+        """Return the session key and the pin of `key`, if it is that of a forward proxy's client.
+
+        A hash is found whatever `pool` is, but the form `CLIENT HOST:PORT` only with `FORWARD`.
+        """
+        candidates = self._keys_beginning_with(key)
         now = self._mesh.clock.now()
-        keys += [endpoint_key(each) for each in keys]
+        candidates += [endpoint_key(candidate) for candidate in candidates]
         if pool == FORWARD:
-            keys += forward_keys(key, self._serving.plane.listeners)
-        pins = ((each, self._mesh.table.look_up(each, now)) for each in keys)
-        return next(((each, pin) for each, pin in pins if pin and pin.pool == FORWARD), None)
+            candidates += forward_keys(key, self._serving.plane.listeners)
+        pins = ((candidate, self._mesh.table.look_up(candidate, now)) for candidate in candidates)
+        return next(
+            ((candidate, pin) for candidate, pin in pins if pin and pin.pool == FORWARD), None
+        )
 
     def _keys_beginning_with(self, digits: str) -> list[SessionKey]:
-        """Return the session key whose hexadecimal form is `digits`, or begins with them."""
+        """Return the session keys that begin with the hexadecimal `digits`; none for other text."""
         if not _is_hash(digits):
             return []
-        begin = bytes.fromhex(digits)
-        if len(begin) == SESSION_KEY_BYTES:
-            return [SessionKey(begin)]
-        # The keys of the session's endpoint and of an inquiry differ only at their ends.
-        page, _ = self._store.search(None, None, SessionKey(begin), 3)
+        prefix = bytes.fromhex(digits)
+        if len(prefix) == SESSION_KEY_BYTES:
+            return [SessionKey(prefix)]
+        # Read three records: a session may have two auxiliary keys (`endpoint_key`, `inquiry_key`),
+        # which differ from its own only in the last byte.
+        page, _ = self._store.search(None, None, SessionKey(prefix), 3)
         return [
-            key for key, pin in page if key.startswith(begin) and _is_listed(pin.pool, pin.backend)
+            key for key, pin in page if key.startswith(prefix) and _is_listed(pin.pool, pin.backend)
         ]
 
     def _find_unrecorded(self, pool: Pool, key: str) -> tuple[Proposal, LbCookie] | None:
         """If `key` is meshlb's own cookie without a pin, return a proposed pin and the cookie."""
-        found = pool.chooser.unrecorded(
+        proposal_and_cookie = pool.chooser.unrecorded(
             key.encode(errors="surrogateescape"), self._mesh.clock.now()
         )
-        if found is None or self._mesh.table.supersedes(found[1].key, found[1].epoch):
+        # A pin or tombstone with at least the cookie's epoch takes precedence over the cookie.
+        if proposal_and_cookie is None or self._mesh.table.supersedes(
+            proposal_and_cookie[1].key, proposal_and_cookie[1].epoch
+        ):
             return None
-        return found
+        return proposal_and_cookie
 
 
 def _is_listed(pool: PoolName, backend: BackendName) -> bool:
@@ -203,13 +243,18 @@ def _is_listed(pool: PoolName, backend: BackendName) -> bool:
 
 
 def _rules_of(pool: Pool | None) -> Sequence[KeyRule]:
+    """Return a pool's sticky rules, and those for session ids that its backends issue."""
     return (*pool.rules, *pool.chooser.sessions.id_rules) if pool else ()
 
 
-def _configured_source(recorded: str, rules: Sequence[KeyRule]) -> str:
-    """Return a pin's source as the configuration names it, if `rules` leave only one choice."""
-    candidates = {rule.by for rule in rules if rule.kind.recorded_as == recorded}
-    return candidates.pop().value if len(candidates) == 1 else recorded
+def _configured_source(recorded_source: str, rules: Sequence[KeyRule]) -> str:
+    """Return the `by` of the sticky rule that has made a pin, as the configuration spells it.
+
+    A pin records only a coarser source of its key, `recorded_source`. That is returned unless
+    `rules` leave exactly one choice.
+    """
+    candidates = {rule.by for rule in rules if rule.kind.recorded_as == recorded_source}
+    return candidates.pop().value if len(candidates) == 1 else recorded_source
 
 
 def _pin_fields(key: SessionKey, pin: Pin, now: float) -> dict[str, Any]:

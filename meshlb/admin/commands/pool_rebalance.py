@@ -1,9 +1,12 @@
 """Spreads the sessions of a pool over its backends again, for `meshlb rebalance --pool`.
 
-The command gets a plan, which says how many sessions each backend has to gain or lose. It then asks
-for one step after the other. Each step continues in the stick table where the last one has ended,
-and returns what is left of the plan. No node remembers the progress, or continues without the
-command.
+The command first gets a plan, which says how many sessions each backend has to gain or lose. It
+then asks for one step after the other. Each step continues in the stick table where the last one
+has ended, and returns what is left of the plan. No node remembers the progress, or continues
+without the command.
+
+Some sessions cannot move freely. One whose id a backend has issued stays there, as no other backend
+knows it. In a pool that balances by hash, a session may only move to the backend of its hash.
 """
 
 from collections import Counter
@@ -33,11 +36,13 @@ from meshlb.upstream.pool import Pool
 from meshlb.views import PoolBalanceView, PoolStepView
 
 PAGE_PINS: Final = PINS_PER_TURN_MAX // 8
-"""The records in one turn. Each may have to be hashed, which costs more than a drain's search."""
+"""How many records are read before other tasks may run. These are fewer than for a drain, because
+each may have to be hashed.
+"""
 
 
 class PoolRebalance:
-    """Plans and makes the moves; a refusal is an `AdminError`."""
+    """Plans and makes the moves; it raises `AdminError` to refuse a request."""
 
     def __init__(self, mesh: Mesh, store: LmdbPins, usage: BackendUsage) -> None:
         self._mesh = mesh
@@ -45,33 +50,40 @@ class PoolRebalance:
         self._usage = usage
 
     async def plan(self, pool: Pool, rate: int) -> PoolBalanceView:
-        """Count the sessions of each backend, and work out how many have to move."""
+        """Count the sessions of each backend, and work out how many have to move.
+
+        `rate` is the configured number of moves per second, which is only passed on to the command.
+        """
         weights = _weights_in(pool)
-        ids = _issued_in(pool)
-        hash_of = _hash_of(pool)
+        issued_ids = _issued_in(pool)
+        backend_by_hash = _hash_of(pool)
+
+        # Count the movable sessions by their backend, and also by the backend of their hash.
         sessions = Counter[BackendName]()
-        hashed = Counter[tuple[BackendName, BackendName | None]]()
-        issued = 0
+        sessions_by_hash = Counter[tuple[BackendName, BackendName | None]]()
+        issued_count = 0
         async with aclosing(self._pins(pool, None)) as pins:
             async for key, pin in pins:
-                if not ids.may_include(pin, self._mesh.clock.now()):
+                if not issued_ids.may_include(pin, self._mesh.clock.now()):
                     sessions[pin.backend] += 1
-                    hashed[pin.backend, hash_of(key)] += 1
+                    sessions_by_hash[pin.backend, backend_by_hash(key)] += 1
                 else:
-                    issued += 1
+                    issued_count += 1
+
+        # The hashes may not allow all wanted moves. So simulate them, and see which are left over.
         wanted = changes_for(sessions, weights)
-        left = dict(wanted)  # Hashes may not allow all of it.
-        for (source, by_hash), count in hashed.items():
+        left_over = dict(wanted)
+        for (source, by_hash), count in sessions_by_hash.items():
             for number in range(count):
-                if take_move(left, source, by_hash) is None:
+                if take_move(left_over, source, by_hash) is None:
                     break
                 if number % PINS_PER_TURN_MAX == 0:
                     await trio.lowlevel.checkpoint()
         return PoolBalanceView(
             pool=pool.name,
             sessions={name: sessions[name] for name in weights},
-            changes={name: wanted[name] - left[name] for name in weights},
-            issued=issued,
+            changes={name: wanted[name] - left_over[name] for name in weights},
+            issued=issued_count,
             hashes=pool.chooser.hashes,
             rate=rate,
         )
@@ -79,45 +91,64 @@ class PoolRebalance:
     async def step(
         self, pool: Pool, changes: Mapping[str, int], after: SessionKey | None, limit: int
     ) -> PoolStepView:
-        """Make at most `limit` of the moves in `changes`, with the sessions behind `after`."""
-        left = {BackendName(name): change for name, change in changes.items()}
+        """Move at most `limit` sessions, whose keys follow `after` in the stick table.
+
+        `changes` says how many sessions each backend still has to gain (+) or lose (-).
+        """
+        remaining = {BackendName(name): change for name, change in changes.items()}
         weights = _weights_in(pool)
-        for name, change in left.items():
+        # The pool may have changed since the plan was made.
+        for name, change in remaining.items():
             if (change and name not in weights) or (change > 0 and not weights[name]):
                 message = f"{name} no longer takes new sessions; repeat the rebalance"
                 raise AdminError(409, "no_backend", message)
-        ids = _issued_in(pool)
-        hash_of = _hash_of(pool)
+
+        # Choose the sessions and their new backends; `take_move` deducts each from `remaining`.
+        issued_ids = _issued_in(pool)
+        backend_by_hash = _hash_of(pool)
         leaving: dict[BackendName, dict[SessionKey, Pin]] = {}
         targets: dict[SessionKey, BackendName] = {}
         async with aclosing(self._pins(pool, after)) as pins:
             async for key, pin in pins:
-                if len(targets) == limit or not any(left.values()):
+                if len(targets) == limit or not any(remaining.values()):
                     break
-                if ids.may_include(pin, self._mesh.clock.now()):
+                if issued_ids.may_include(pin, self._mesh.clock.now()):
                     continue
-                if target := take_move(left, pin.backend, hash_of(key)):
+                if target := take_move(remaining, pin.backend, backend_by_hash(key)):
                     leaving.setdefault(pin.backend, {})[key] = pin
                     targets[key] = target
+
         deadline = trio.current_time() + min(WRITES_S_MAX, pool.finish_time_s)
         moved = 0
-        for source, its_pins in leaving.items():
-            await self._announce(pool, source, list(its_pins))
-            moved += await self._move(pool, source, its_pins, targets, deadline)
-        is_done = len(targets) < limit or not any(left.values())
+        for source, source_pins in leaving.items():
+            await self._announce(pool, source, list(source_pins))
+            moved += await self._move(pool, source, source_pins, targets, deadline)
+
+        # A scan that has found fewer than `limit` sessions has reached the end of the table.
+        is_done = len(targets) < limit or not any(remaining.values())
         return PoolStepView(
             moved=moved,
-            changes={str(name): change for name, change in left.items()},
+            changes={str(name): change for name, change in remaining.items()},
             after="" if is_done else max(targets).hex(),
         )
 
     async def _announce(self, pool: Pool, source: BackendName, keys: list[SessionKey]) -> None:
+        """Tell all nodes to close the connections of `keys` once their pins have left `source`.
+
+        Raises:
+            AdminError: not all nodes have confirmed that.
+        """
         if not self._mesh.is_quorate:
             raise AdminError(409, "no_majority", "a minority of the cluster cannot move sessions")
-        silent = list(unreachable_nodes(self._mesh))  # These may have clients behind a partition.
-        if silent := silent or await self._usage.moved_sessions.announce((pool.name, source), keys):
+
+        unconfirmed = list(
+            unreachable_nodes(self._mesh)
+        )  # These may have clients behind a partition.
+        if not unconfirmed:
+            unconfirmed = await self._usage.moved_sessions.announce((pool.name, source), keys)
+        if unconfirmed:
             message = (
-                f"expected all nodes to move their clients, but {', '.join(silent)} did not"
+                f"expected all nodes to move their clients, but {', '.join(unconfirmed)} did not"
                 " answer; start or upgrade it, or run `meshlb forget` if it will not return"
             )
             raise AdminError(409, "unconfirmed", message)
@@ -130,15 +161,20 @@ class PoolRebalance:
         targets: Mapping[SessionKey, BackendName],
         deadline: float,
     ) -> int:
-        """Move `pins`, a room's after its running writes; return how many have moved."""
+        """Move `pins` to their `targets`, and return how many have moved.
+
+        A room (a session that many clients share) with a write request in progress is skipped and
+        tried again, until `deadline`.
+        """
 
         def redirect(pin: Proposal) -> Proposal:
+            # The marker says that the target is fixed, and that this move is not a failover.
             return replace(pin, backend=targets[pin.key], by_hash=ANY_IF_UNPINNED)
 
-        has_rooms = any(each.has_rooms for each in pool.sharing(source))
+        has_rooms = any(sharing_pool.has_rooms for sharing_pool in pool.sharing(source))
         moved = 0
         while pins:
-            writing: set[int] = set()
+            writing: set[int] = set()  # The key-space positions of rooms with writes in progress.
             if has_rooms and trio.current_time() < deadline:
                 uses = (await self._usage.survey.ask((pool.name, source))).answers.values()
                 writing = {position for use in uses for position in use.writing}
@@ -153,14 +189,17 @@ class PoolRebalance:
     async def _pins(
         self, pool: Pool, after: SessionKey | None
     ) -> AsyncGenerator[tuple[SessionKey, Pin], None]:
-        """Yield the live pins to the backends of `pool` behind `after`, in the order of keys."""
-        names = {each.name for each in (pool, *pool.partners)}
-        searched = None if pool.partners else pool.name
+        """Yield the live pins to the backends of `pool`, whose keys follow `after`, in their order.
+
+        This includes the pins of its partners, the pools with which it shares its sessions.
+        """
+        pool_names = {sharing_pool.name for sharing_pool in (pool, *pool.partners)}
+        pool_filter = None if pool.partners else pool.name  # The store can filter by one pool only.
         while True:
-            page, after = self._store.search(searched, None, after, PAGE_PINS)
+            page, after = self._store.search(pool_filter, None, after, PAGE_PINS)
             now = self._mesh.clock.now()
             for key, pin in page:
-                if pin.pool in names and pin.backend in pool.backends and pin.is_live(now):
+                if pin.pool in pool_names and pin.backend in pool.backends and pin.is_live(now):
                     yield key, pin
             if after is None:
                 return
@@ -168,7 +207,13 @@ class PoolRebalance:
 
 
 def _weights_in(pool: Pool) -> dict[BackendName, int]:
-    """Return the backends that take part; a backup that is not needed has the weight 0."""
+    """Return the weights of the backends that take part in a rebalance.
+
+    A backup backend that is not needed now gets weight 0, so that it loses its sessions.
+
+    Raises:
+        AdminError: the pool cannot be rebalanced now.
+    """
     if not pool.rules:
         message = f"pool {pool.name} has no `sticky` rule, and so no sessions to move"
         raise AdminError(409, "no_rule", message)
@@ -177,22 +222,33 @@ def _weights_in(pool: Pool) -> dict[BackendName, int]:
         raise AdminError(409, "old_proxy", message)
     if not (targets := targets_in(pool)):
         raise AdminError(409, "no_backend", f"no backend of pool {pool.name} takes new sessions")
-    if cold := [each.name for each in targets if each.warmth < 1]:
-        message = f"the `slow_start` of {', '.join(cold)} is not over; repeat this afterwards"
+    if in_slow_start := [target.name for target in targets if target.warmth < 1]:
+        message = (
+            f"the `slow_start` of {', '.join(in_slow_start)} is not over; repeat this afterwards"
+        )
         raise AdminError(409, "slow_start", message)
-    level = targets[0].precedence[0]
+
+    active_tier = targets[0].precedence[0]  # The backup tier; 0 for ordinary backends.
     backups = {
-        b.name: 0 for b in pool.backends.values() if b.accepts_new and b.precedence[0] > level
+        backend.name: 0
+        for backend in pool.backends.values()
+        if backend.accepts_new and backend.precedence[0] > active_tier
     }
-    return {each.name: each.weight for each in targets} | backups
+    return {target.name: target.weight for target in targets} | backups
 
 
 def _issued_in(pool: Pool) -> IssuedIds:
-    return IssuedIds([each.rules for each in (pool, *pool.partners)], hashes=pool.chooser.hashes)
+    """Return a recogniser for the pins of session ids that the pool's backends have issued."""
+    return IssuedIds(
+        [sharing_pool.rules for sharing_pool in (pool, *pool.partners)], hashes=pool.chooser.hashes
+    )
 
 
 def _hash_of(pool: Pool) -> Callable[[SessionKey], BackendName | None]:
-    """Return a function for the backend of a key's hash, whatever this node's zone and load are."""
+    """Return a function that gives the backend of a key's hash, or None if the pool uses no hash.
+
+    It ignores this node's zone and the backends' load.
+    """
     if not pool.chooser.hashes:
         return lambda key: None
     policy = pool.chooser.balancer.copy_of_policy()

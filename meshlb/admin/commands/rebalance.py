@@ -1,4 +1,8 @@
-"""The commands of the admin API that spread connections over the nodes."""
+"""Serves `meshlb rebalance`, which spreads long-lived connections evenly over the nodes.
+
+The fullest nodes close some connections, whose clients then reconnect. `Rebalancer` does that work;
+this module turns its progress and its errors into those of the admin API.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -11,7 +15,7 @@ from meshlb.views import RebalanceNodeView, RebalanceView
 
 
 class RebalanceCommands:
-    """Shows, begins and stops rebalances; a refusal is an `AdminError`."""
+    """Shows, begins and stops rebalances; it raises `AdminError` to refuse a request."""
 
     def __init__(self, rebalancer: Rebalancer) -> None:
         self._rebalancer = rebalancer
@@ -21,19 +25,19 @@ class RebalanceCommands:
         rebalancer = self._rebalancer
         if (progress := rebalancer.progress) is None:
             return RebalanceView()
-        others = rebalancer.others_than(rebalancer.kind) if rebalancer.is_leader else {}
-        return _view(progress, rebalancer.leader, rebalancer.kind, others)
+        other_kinds = rebalancer.others_than(rebalancer.kind) if rebalancer.is_leader else {}
+        return _view(progress, rebalancer.leader, rebalancer.kind, other_kinds)
 
     async def begin(
         self, *, kind: ConnectionKind, rate: int | None, is_forced: bool, is_dry_run: bool
     ) -> RebalanceView:
         """Begin a rebalance that this node leads; see `Rebalancer.begin`."""
         with _refusals():
-            first = await self._rebalancer.begin(
+            progress = await self._rebalancer.begin(
                 kind=kind, rate=rate, is_forced=is_forced, is_dry_run=is_dry_run
             )
         leader = None if is_dry_run else self._rebalancer.leader
-        return _view(first, leader, kind, self._rebalancer.others_than(kind))
+        return _view(progress, leader, kind, self._rebalancer.others_than(kind))
 
     async def stop(self) -> RebalanceView:
         """End the running rebalance, and return its last state."""
@@ -54,8 +58,12 @@ def _view(
     progress: RebalanceProgress,
     leader: str | None,
     kind: ConnectionKind,
-    others: Mapping[str, Mapping[NodeName, int]],
+    other_kinds: Mapping[str, Mapping[NodeName, int]],
 ) -> RebalanceView:
+    """Return `progress` as the API shows it.
+
+    `other_kinds` counts the connections that the rebalance leaves alone, by kind and node.
+    """
     counts = {node.name: node.connections for node in progress.nodes}
     surplus = surplus_of(counts) if counts else {}
     return RebalanceView(
@@ -72,11 +80,14 @@ def _view(
                 name=node.name,
                 before=node.before,
                 connections=node.connections,
-                websockets=node.connections,
+                websockets=node.connections,  # The former name of `connections`.
                 surplus=surplus.get(node.name, 0),
             )
             for node in progress.nodes
         ),
-        others={other: {str(name): n for name, n in at.items()} for other, at in others.items()},
+        others={
+            other_kind: {str(name): count for name, count in by_node.items()}
+            for other_kind, by_node in other_kinds.items()
+        },
         left_out={str(name): reason for name, reason in progress.left_out.items()},
     )

@@ -1,7 +1,8 @@
 """Serves `meshlb rollout`: counts the good and bad responses of backends, and stores its progress.
 
-The progress is a *record* for each pool, replicated as an override. It is also a lock: only its
-owner, or a command that has read the latest revision, may replace it. A node never acts on it.
+The command keeps its progress in the cluster, in one `RolloutRecord` for each pool, which is
+replicated like the overrides of operators. The record is also a lock: only its owner, or a command
+that has read the latest revision, may replace it. A node never acts on it.
 
 Spec: protocol/spec/replication.md, R40.
 """
@@ -41,7 +42,7 @@ class RolloutView(TypedDict):
 
 
 class RolloutCommands:
-    """The answers to the requests of a rollout; a refusal is an `AdminError`."""
+    """Answers the requests of `meshlb rollout`; it raises `AdminError` to refuse one."""
 
     def __init__(self, mesh: Mesh, counters: Callable[[], WorkerCounters]) -> None:
         self._mesh = mesh
@@ -51,14 +52,14 @@ class RolloutCommands:
         """Ask all nodes for their counts of the backends of `pool`."""
         answers = await self._survey.ask(pool)
         live = [member.name for member in self._mesh.proxies() if member.is_live]
-        expected = dict.fromkeys(live, f"{SILENT}, or its release is too old")
-        expected |= unreachable_nodes(self._mesh)
+        why_missing = dict.fromkeys(live, f"{SILENT}, or its release is too old")
+        why_missing |= unreachable_nodes(self._mesh)
         return {
             "nodes": {
                 node: {name: counts._asdict() for name, counts in backends.items()}
                 for node, backends in answers.items()
             },
-            "missing": {node: why for node, why in expected.items() if node not in answers},
+            "missing": {node: why for node, why in why_missing.items() if node not in answers},
         }
 
     def record(self, pool: PoolName) -> RolloutView:
@@ -72,43 +73,57 @@ class RolloutCommands:
         self, pool: PoolName, *, owner: str, progress: str, revision: str
     ) -> RolloutView:
         """Replace the record if `owner` holds it, or if its revision is still `revision`."""
-        if older := self._mesh.lacking(Feature.SETTINGS):
-            raise too_old(older, "`meshlb rollout`")
-        known = self.record(pool)
-        if owner == known["owner"] or revision == known["revision"]:
+        if too_old_members := self._mesh.lacking(Feature.SETTINGS):
+            raise too_old(too_old_members, "`meshlb rollout`")
+        stored = self.record(pool)
+        if owner == stored["owner"] or revision == stored["revision"]:
             try:
                 await self._mesh.override_setting(ROLLOUT, pool, "", RolloutRecord(owner, progress))
             except OverrideLimitError as error:
                 raise AdminError(409, "too_many", str(error)) from None
-        # Check again: another node's competing record arrives before that node's acknowledgement.
-        if (known := self.record(pool))["owner"] != owner:
+        # Check again, in case another node has written a competing record at the same time. Such a
+        # record arrives here before that node's acknowledgement of ours.
+        if (stored := self.record(pool))["owner"] != owner:
             raise AdminError(409, "rollout_running", f"another rollout of pool {pool} is running")
-        return known
+        return stored
 
 
 def _results_in(counters: WorkerCounters, pool: PoolName) -> dict[str, Tally]:
-    found: dict[str, Tally] = {}
+    """Sum this node's counters over all listeners, for each backend of `pool`."""
+    tallies: dict[str, Tally] = {}
 
-    def count(place: str, more: Tally) -> None:
-        its_pool, _, backend = place.partition("/")
-        if its_pool == pool and backend:
-            found[backend] = Tally(*map(add, found.get(backend, Tally()), more))
+    def count(labels: str, increment: Tally) -> None:
+        """Add to the tally of `labels`, which is "POOL/BACKEND", unless it is of another pool."""
+        counted_pool, _, backend = labels.partition("/")
+        if counted_pool == pool and backend:
+            tallies[backend] = Tally(*map(add, tallies.get(backend, Tally()), increment))
 
     for listener in counters.proxy.listeners.values():
-        outcomes = [(f"{r.pool}/{r.backend}", r.reason, r.clients) for r in listener.outcome_rows()]
-        for place, requests in listener.requests.items():
-            times = requests.first_byte
+        outcomes = [
+            (f"{row.pool}/{row.backend}", row.reason, row.clients)
+            for row in listener.outcome_rows()
+        ]
+        for labels, requests in listener.requests.items():
+            # The histogram's buckets are cumulative, so the last one counts all responses.
+            histogram = requests.first_byte
             count(
-                place,
-                Tally(timed=times.counts[-1], time_us=times.sum_us, redirected=requests.redirects),
+                labels,
+                Tally(
+                    timed=histogram.counts[-1],
+                    time_us=histogram.sum_us,
+                    redirected=requests.redirects,
+                ),
             )
             # A retry hides a bad response from the client, but it still counts against the release.
-            outcomes += [(place, *each) for each in requests.discarded.items()]
-        for place, label, clients in outcomes:
-            count(place, tally_of(label, clients))
+            outcomes += [(labels, *discarded) for discarded in requests.discarded.items()]
+        for labels, reason, clients in outcomes:
+            count(labels, tally_of(reason, clients))
+
+        # Brief tunnels are those that their backend has closed at once.
         for row in listener.outcome_rows(listener.brief_tunnels):
             count(f"{row.pool}/{row.backend}", Tally(brief=row.clients))
+        # These keys are "FIELD/POOL/BACKEND", where FIELD names the field of `Tally` to add to.
         for key, number in listener.tunnel_use.items():
-            figure, _, place = key.partition("/")
-            count(place, Tally._make(number * (name == figure) for name in Tally._fields))
-    return found
+            field, _, labels = key.partition("/")
+            count(labels, Tally._make(number if name == field else 0 for name in Tally._fields))
+    return tallies

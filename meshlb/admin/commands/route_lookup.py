@@ -24,6 +24,7 @@ from meshlb.upstream.pool import Pool
 from meshlb.views import PassedView, RouteView, SplitView
 
 DEFAULT_PORTS = {"http": 80, "https": 443, "tls": 443, "tcp": 0, "udp": 0}
+"""The port of a URL that names none, by scheme; 0 if the URL has to name one."""
 
 UNRESERVED = "%/?:@!$&'()*+,;=-._~[]"
 """Characters that may appear in a path or a query; browsers escape all others."""
@@ -34,7 +35,7 @@ def routes_at(
 ) -> tuple[RouteView, ...]:
     """Return the route that `url` takes at each open listener of this node."""
     plane = serving.plane
-    listeners = [each for each in plane.listeners if each.acceptor.sock is not None]
+    listeners = [listener for listener in plane.listeners if listener.acceptor.sock is not None]
     return routes_for(url, listeners, client=client, splits=split_views(mesh, store, plane))
 
 
@@ -47,62 +48,86 @@ def routes_for(
 ) -> tuple[RouteView, ...]:
     """Return the route at each of the `listeners` that clients may reach by `url`.
 
-    Routes that depend on the client are evaluated for the address `client`. If that is empty, the
-    client is assumed to be in none of the networks that routes name.
+    Args:
+        client: the IP address for which routes that depend on the client are evaluated. If it is
+            empty, the client is assumed to be in none of the networks that routes name.
+        splits: the present state of each split between pools, by its configured weights.
 
     Raises:
         ValueError: `url` is not a URL, or no client could request it.
     """
-    parts = urlsplit(url)
-    port = parts.port or DEFAULT_PORTS.get(parts.scheme)
-    if parts.scheme not in DEFAULT_PORTS or not parts.hostname or not port:
+    url_parts = urlsplit(url)
+    port = url_parts.port or DEFAULT_PORTS.get(url_parts.scheme)
+    if url_parts.scheme not in DEFAULT_PORTS or not url_parts.hostname or not port:
         raise ValueError(
             "expected http://HOST/PATH, https://HOST/PATH, tcp://HOST:PORT, udp://HOST:PORT or"
             " tls://NAME:PORT"
         )
-    has_tls = parts.scheme in ("https", "tls")
-    name = in_ascii(parts.hostname) if has_tls else ""
-    host = in_brackets(in_ascii(parts.hostname))
-    target = quote(parts.path or "/", safe=UNRESERVED)
-    if parts.query:
-        target += "?" + quote(parts.query, safe=UNRESERVED)
+
+    has_tls = url_parts.scheme in ("https", "tls")
+    sni_name = in_ascii(url_parts.hostname) if has_tls else ""
+    host = in_brackets(in_ascii(url_parts.hostname))
+    target = quote(url_parts.path or "/", safe=UNRESERVED)
+    if url_parts.query:
+        target += "?" + quote(url_parts.query, safe=UNRESERVED)
     head = f"GET {target} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode()
-    found = tuple(
-        _route_at(each, head, client.encode(), splits, secure=has_tls)
-        if isinstance(each, StreamListener) and _reads_requests(each, name)
-        else _tunnel_at(each, name, client.encode(), splits)
-        for each in _reached(listeners, parts.scheme, parts.hostname, port)
+
+    direct = tuple(
+        _route_at(listener, head, client.encode(), splits, secure=has_tls)
+        if isinstance(listener, StreamListener) and _reads_requests(listener, sni_name)
+        else _tunnel_at(listener, sni_name, client.encode(), splits)
+        for listener in _reached(listeners, url_parts.scheme, url_parts.hostname, port)
     )
-    path = target if parts.scheme == "http" else ""
-    user = unquote(parts.username or "")
+
+    # A client may also request any URL through a forward proxy: plain HTTP with its path, and
+    # everything else with CONNECT.
+    path = target if url_parts.scheme == "http" else ""
+    user = unquote(url_parts.username or "")
     forwarded = (
-        forward_route(each, f"{host}:{port}", path, client=client, user=user)
-        for each in listeners
-        if each.settings.protocol == "forward" and parts.scheme != "udp"
+        forward_route(listener, f"{host}:{port}", path, client=client, user=user)
+        for listener in listeners
+        if listener.settings.protocol == "forward" and url_parts.scheme != "udp"
     )
-    return (*found, *(each for each in forwarded if each.status == 200 or not found))
+    # The refusals of forward proxies are shown only if no other listener serves the URL.
+    return (*direct, *(view for view in forwarded if view.status == 200 or not direct))
 
 
 def _reached(listeners: Iterable[Listener], scheme: str, host: str, port: int) -> list[Listener]:
-    """Return the listeners at the port of a URL.
+    """Return the listeners that a client of this URL reaches, which are those at its port.
 
-    If there are none, another proxy or a container must be in front. Then return those that fit the
-    scheme best.
+    If there are none, another proxy or a container's port mapping is presumably in front. Then
+    return the listeners that fit the scheme best.
     """
     protocols = ("udp",) if scheme == "udp" else ("http", "tcp")
-    found = [each for each in listeners if each.settings.protocol in protocols]
+    candidates = [listener for listener in listeners if listener.settings.protocol in protocols]
     has_tls = scheme in ("https", "tls")
-    if there := [each for each in found if each.acceptor.address.port == port]:
-        found = [each for each in there if each.acceptor.address.host == host] or there
-    elif has_tls and (named := [e for e in found if _passes_through(e, in_ascii(host))]):
-        return named
+
+    at_port = [listener for listener in candidates if listener.acceptor.address.port == port]
+    if at_port:
+        # Prefer those that are bound to exactly this host.
+        candidates = [
+            listener for listener in at_port if listener.acceptor.address.host == host
+        ] or at_port
     else:
+        if has_tls:
+            passing_through = [
+                listener for listener in candidates if _passes_through(listener, in_ascii(host))
+            ]
+            if passing_through:
+                return passing_through
         speaks_http = scheme in ("http", "https")
-        found = [each for each in found if each.settings.speaks_http is speaks_http]
-    return [each for each in found if each.context.has_tls is has_tls] or found
+        candidates = [
+            listener for listener in candidates if listener.settings.speaks_http is speaks_http
+        ]
+
+    # Prefer those that use TLS as the scheme does.
+    return [
+        listener for listener in candidates if listener.context.has_tls is has_tls
+    ] or candidates
 
 
 def _passes_through(listener: Listener, name: str) -> bool:
+    """Return whether `listener` relays TLS for this SNI name to a pool, without terminating it."""
     return bool(name and listener.pools.passes_through and listener.pools.passed_through(name))
 
 
@@ -113,16 +138,18 @@ def _reads_requests(listener: Listener, name: str) -> bool:
 def _tunnel_at(
     listener: Listener, name: str, client: bytes, splits: Mapping[PoolWeights, SplitView]
 ) -> RouteView:
-    """Explain where a TCP, TLS or UDP client goes; `name` is its SNI name, or empty."""
+    """Explain where a TCP, TLS or UDP client goes; `name` is empty if it sends no SNI."""
     settings = listener.settings
-    passed = listener.pools.passed_through(name) if name else None
-    target = passed or listener.pools.target
+    passthrough_target = listener.pools.passed_through(name) if name else None
+    target = passthrough_target or listener.pools.target
     if settings.protocol == "udp":
         action = "passes datagrams on unchanged"
-    elif passed or (settings.sni and settings.tls is None):
+    elif passthrough_target or (settings.sni and settings.tls is None):
         action = "passes TLS through, so no route applies"
     else:
         action = "ends TLS and passes the bytes on" if settings.tls else "passes bytes on unchanged"
+
+    # The listener's access rules: each description, and whether it applies.
     checks = {
         "checks the client's address; try one with --from": not client
         and (settings.from_ or settings.not_from),
@@ -130,7 +157,7 @@ def _tunnel_at(
     }
     return RouteView(
         listener=listener.name,
-        route=name if passed else "",
+        route=name if passthrough_target else "",
         pool=target.name if isinstance(target, Pool) else None,
         split=None
         if isinstance(target, Pool)
@@ -152,16 +179,19 @@ def _route_at(
     *,
     secure: bool,
 ) -> RouteView:
+    """Explain the route that the request `head` takes at an HTTP listener."""
     context = listener.context
     try:
         request = context.heads.parser.parse(head)
     except DownstreamError as error:
         raise ValueError(str(error)) from None
+
     route = context.routes.answering(request, client=client, secure=secure)
-    passed = context.routes.passed_over(request, route, client=client, secure=secure)
-    plan = plan_of(context, route)
-    compiled, python_reason = _carrier(plan, head.partition(b"\r\n")[0])
-    *filters, action = route.explain()
+    skipped_routes = context.routes.passed_over(request, route, client=client, secure=secure)
+    plan = plan_of(context, route)  # The route as it is compiled for the C fast path.
+    request_line = head.partition(b"\r\n")[0]
+    compiled, python_reason = _carrier(plan, request_line)
+    *filters, action = route.explain()  # A line of text for each filter, and one for the action.
     return RouteView(
         listener=listener.name,
         route=route.name,
@@ -171,7 +201,9 @@ def _route_at(
         else splits.get(PoolWeights(route.split.configured.items())),
         status=None if route.pools else route.action.status,
         location=route.action.answer(request).location.decode(),
-        passed=tuple(PassedView(route=each.name, why=why) for each, why in passed if why),
+        passed=tuple(
+            PassedView(route=skipped.name, why=why) for skipped, why in skipped_routes if why
+        ),
         compiled=compiled,
         python_reason=python_reason,
         filters=tuple(filters),
@@ -182,7 +214,10 @@ def _route_at(
 
 
 def _carrier(plan: Plan, request_line: bytes) -> tuple[bool, str]:
-    """Return whether the fast path takes a request, and why Python does or may take it instead."""
+    """Return whether the C fast path handles a request, and the reason for Python to do so.
+
+    With True, the reason is empty, or "file" if Python takes over in case a static file exists.
+    """
     if not is_compiled():
         return False, "not_compiled"
     if (reason := plan.leaves(request_line)) is not None:

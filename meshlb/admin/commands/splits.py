@@ -1,4 +1,9 @@
-"""Checks and sets the weights that an operator asks for a split."""
+"""Serves `meshlb split`: checks the weights that an operator gives, and sets them on all nodes.
+
+A split divides a route's new sessions between pools, for example for a canary release. It is named
+after its pools. The operator's weights are an override, which takes precedence over the configured
+ones.
+"""
 
 from collections.abc import Iterable, Mapping
 
@@ -16,7 +21,7 @@ from meshlb.views import SplitView
 
 
 class SplitCommands:
-    """Shows and changes splits; a refusal is an `AdminError`."""
+    """Shows and changes splits; it raises `AdminError` to refuse a request."""
 
     def __init__(self, mesh: Mesh, store: LmdbPins, serving: Serving) -> None:
         self._mesh = mesh
@@ -28,16 +33,20 @@ class SplitCommands:
         return tuple(split_views(self._mesh, self._store, self._serving.plane).values())
 
     async def set(self, name: str, weights: object, *, moves_sessions: bool) -> Receipt:
-        """Set the weights of a split, cluster-wide; `weights` are as the request has them."""
+        """Set the weights of a split, cluster-wide.
+
+        `weights` is the request's unchecked JSON value. With `moves_sessions`, the existing
+        sessions of the pools with weight 0 move too.
+        """
         splits = self._serving.plane.settings.splits
-        wanted = wanted_override(splits, name, weights, moves_sessions=moves_sessions)
-        return await override_setting(self._mesh, SPLIT, name, "", wanted)
+        override = wanted_override(splits, name, weights, moves_sessions=moves_sessions)
+        return await override_setting(self._mesh, SPLIT, name, "", override)
 
     async def reset(self, name: str) -> Receipt:
         """Return to the configured weights, cluster-wide, even if no route has the split now."""
-        known = dict.fromkeys(each.name for each in self.all())
-        if name not in known:
-            raise unknown_split(name, known)
+        known_names = dict.fromkeys(split.name for split in self.all())
+        if name not in known_names:
+            raise unknown_split(name, known_names)
         return await override_setting(self._mesh, SPLIT, name, "", None)
 
 
@@ -53,19 +62,19 @@ def wanted_override(
     if configured is None:
         raise unknown_split(name, splits)
     try:
-        wanted = dict(read_weights(weights))
+        requested = dict(read_weights(weights))
     except ValueError:
         raise AdminError(400, "bad_request", f"`weights` must be {NUMBERS}") from None
-    if wanted.keys() != set(configured.pools):
+    if requested.keys() != set(configured.pools):
         expected = ", ".join(configured.pools)
         raise AdminError(400, "bad_request", f"`weights` must name exactly the pools {expected}")
-    if moves_sessions and all(wanted.values()):
+    if moves_sessions and all(requested.values()):
         message = "only the sessions of a pool with weight 0 can move, but every pool has a weight"
         raise AdminError(400, "bad_request", message)
-    return SplitOverride({pool: wanted[pool] for pool in configured.pools}, moves_sessions)
+    return SplitOverride({pool: requested[pool] for pool in configured.pools}, moves_sessions)
 
 
-def unknown_split(name: str, known: Iterable[str]) -> AdminError:
+def unknown_split(name: str, known_names: Iterable[str]) -> AdminError:
     """Return the error for a split that no route has."""
-    there = ", ".join(known) or "none"
-    return AdminError(404, "unknown_split", f"there is no split {name!r}; the node has: {there}")
+    listed = ", ".join(known_names) or "none"
+    return AdminError(404, "unknown_split", f"there is no split {name!r}; the node has: {listed}")

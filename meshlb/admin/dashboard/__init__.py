@@ -19,7 +19,7 @@ POLICY: Final = (
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; "
     "frame-ancestors 'none'"
 )
-"""The Content-Security-Policy of the page."""
+"""Allows the page only its inline style and script, and requests to its own origin."""
 
 
 @cache

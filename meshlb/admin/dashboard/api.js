@@ -1,31 +1,38 @@
 // Requests to the admin API.
 
-const PATIENCE_MS = 10000;
-const TOKEN = "meshlb-token";
-const isReader = document.body.classList.contains("reader");
+const REQUEST_TIMEOUT_MS = 10000;
+const TOKEN_STORAGE_KEY = "meshlb-token";
+// The page is read-only if a listener serves it as a status page.
+const isReadOnly = document.body.classList.contains("reader");
+// Whether the user may make changes, such as draining a backend; `ask` updates this.
 let maySteer = false;
 
 class Unauthorized extends Error {}
 class Refused extends Error {}
 
+// Sends a request, and returns its JSON body. It throws `Unauthorized` for a missing token (with an
+// empty message) or a wrong one, and `Refused` for other errors of the API.
 async function ask(path, query = {}, options = {}) {
-  const token = sessionStorage.getItem(TOKEN);
+  const token = sessionStorage.getItem(TOKEN_STORAGE_KEY);
   const search = String(new URLSearchParams(query));
+  // The URL is relative, because a status page may be served below any path.
   const response = await fetch(`.${path}${search && `?${search}`}`, {
     headers: token ? { Authorization: `Bearer ${token}` } : {},
     cache: "no-store",
-    signal: AbortSignal.timeout(PATIENCE_MS),
+    signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
     ...options,
   });
+
   const body = await response.json().catch(() => null);
-  // Something between the browser and the node may answer in its place.
+  // A proxy between the browser and the node may answer in its place.
   if (body === null) throw new Error(`the response is not from a meshlb node (status ${response.status})`);
   if (response.status === 401) throw new Unauthorized(token ? body.error.message : "");
   if (!response.ok) throw new Refused(body.error.message);
-  maySteer = !isReader && response.headers.get("Meshlb-Role") !== "read";
+  maySteer = !isReadOnly && response.headers.get("Meshlb-Role") !== "read";
   return body;
 }
 
+// Asks `question` in the dialog, and calls `send` if the user confirms.
 function confirmChange(button, question, send) {
   update(byId("order-text"), question);
   update(byId("order-yes"), button.textContent);
@@ -33,7 +40,7 @@ function confirmChange(button, question, send) {
   byId("order").showModal();
 }
 
-// If something goes wrong, the element `alert` says so.
+// Sends a confirmed change. An error or a warning appears in the element `alert`, after `subject`.
 async function sendChange(subject, alert, method, path, body) {
   byId("order").close();
   let fault = "";

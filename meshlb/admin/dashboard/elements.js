@@ -2,7 +2,8 @@
 
 const byId = (id) => document.getElementById(id);
 
-// Strings become text nodes, so a name can never become markup. Children that are false are left out.
+// Strings become text nodes, so a name can never become markup. Falsy attributes and children are
+// left out, so callers can write `condition && child`.
 function element(tag, attributes = {}, ...children) {
   const node = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
@@ -12,20 +13,23 @@ function element(tag, attributes = {}, ...children) {
   return node;
 }
 
-// Changes only what differs, so that focus, selected text and a click in progress outlast a refresh.
+// Replaces the children of `parent`. It changes only what differs, so that focus, selected text and
+// a click in progress outlast a refresh.
 function update(parent, ...children) {
-  const before = [...parent.childNodes];
-  const after = children.filter(Boolean).map((each) => each instanceof Node ? each : new Text(each));
-  after.forEach((node, index) => {
-    const old = before[index];
-    if (old?.open) node.open = true; // The reader has opened these <details>.
+  const oldNodes = [...parent.childNodes];
+  const newNodes = children.filter(Boolean).map((child) => child instanceof Node ? child : new Text(child));
+  newNodes.forEach((node, index) => {
+    const old = oldNodes[index];
+    if (old?.open) node.open = true; // Keep a <details> element open if the user has opened it.
+    // Shallow clones compare only the tag and the attributes. If these are equal, keep the node.
     if (!old) parent.append(node);
     else if (!old.cloneNode().isEqualNode(node.cloneNode())) old.replaceWith(node);
     else if (!old.isEqualNode(node)) update(old, ...node.childNodes);
   });
-  before.slice(after.length).forEach((node) => node.remove());
+  oldNodes.slice(newNodes.length).forEach((node) => node.remove());
 }
 
+// A tone is a CSS class that sets a colour, such as "error". The name of a state is one too.
 const state = (word) => element("span", { class: `state ${word}` }, word);
 const toned = (tone, text) => element("strong", { class: `toned ${tone}` }, text);
 const tag = (text) => element("span", { class: "tag" }, text);
@@ -34,12 +38,13 @@ const small = (...parts) => element("small", {}, ...parts);
 const empty = (text) => element("p", { class: "empty" }, text);
 const spaced = (...parts) => element("span", {}, ...parts.filter(Boolean).flatMap((part) => [part, " "]));
 
-// The lists that the reader has asked to see more of; `main.js` adds to them.
+// The names of the lists in which the user has clicked "Show more"; `main.js` adds to this set.
 const unfolded = new Set();
 const unfoldButton = (list, text) =>
   element("button", { type: "button", class: "link", "data-unfold": list }, text);
 
-// A column is a title and a class. On a phone, `labelled` cells have the title in front.
+// A column is [title, CSS class]. On a phone, `number` and `labelled` cells show the title in front.
+// The first cell is the row's heading.
 function row(columns, cells) {
   return element("tr", {}, ...cells.map((cell, index) => {
     const [title, kind = ""] = columns[index];
@@ -48,6 +53,7 @@ function row(columns, cells) {
   }));
 }
 
+// A row across all columns, such as one that explains the row above it.
 const noteRow = (columns, tone, content) =>
   element("tr", { class: `why ${tone}` }, element("td", { colspan: columns.length }, content));
 
@@ -66,14 +72,17 @@ const table = (columns, rows) =>
   groupedTable(columns, [element("tbody", {}, ...rows.map((cells) => row(columns, cells)))]);
 
 const number = new Intl.NumberFormat("en").format;
+// Formats a number with about three significant digits.
 const short = new Intl.NumberFormat("en", {
   maximumSignificantDigits: 3, maximumFractionDigits: 2, roundingPriority: "lessPrecision",
 }).format;
 const percent = (share) => `${short(100 * share)} %`;
 const latency = (seconds) => seconds < 1 ? `${short(1000 * seconds)} ms` : `${short(seconds)} s`;
+// Formats a count with its noun, such as "1 pin" or "2 pins".
 const counted = (count, thing) => `${number(count)} ${thing}${count === 1 ? "" : "s"}`;
 const sum = (values) => values.reduce((total, value) => total + value, 0);
 
+// Formats a duration in its largest unit, rounded down, such as "3 h".
 function duration(seconds) {
   const units = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]];
   const [unit, size] = units.find(([, size]) => seconds >= size) ?? units[3];
@@ -86,5 +95,6 @@ const dayFormat = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeZo
 const timeOf = (at) => timeFormat.format(new Date(at));
 const dayOf = (at) => dayFormat.format(new Date(at));
 const isToday = (at) => dayOf(at) === dayOf(Date.now());
+// Formats a time of day, with its date unless that is today.
 const moment = (at) => `${isToday(at) ? "" : `${dayOf(at)}, `}${timeOf(at)} UTC`;
 const since = (at) => `since ${moment(at)} (${duration((Date.now() - new Date(at)) / 1000)})`;

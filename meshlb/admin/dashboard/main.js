@@ -1,54 +1,57 @@
-// Asks the node again and again, and says so when it does not answer.
+// Polls the node's admin API, shows the results, and says so when the node does not answer.
 
 const INTERVAL_MS = 2000;
-const TYPING_MS = 150;
+const FILTER_DEBOUNCE_MS = 150;
 
-// How many rows of a list are asked for: at first, and once it is unfolded. The node does the
-// filtering, so a refresh costs about the same with ten pools and with a thousand.
+// How many rows of a list are requested: at first, and after a click on "Show more". The node does
+// the filtering, so a refresh costs about the same with ten pools and with a thousand.
 const LIMITS = { pools: [20, 200], routes: [20, 200], certificates: [10, 200], splits: [5, 200], events: [100, 1000] };
-const limitOf = (list) => LIMITS[list][Number(unfolded.has(list))];
+const limitOf = (list) => LIMITS[list][unfolded.has(list) ? 1 : 0];
 
 const main = document.querySelector("main");
-let answeredAt = null;
+let lastSuccessAt = null;
 let timer = null;
 let latestRound = 0;
 
 // The last data stays visible while the node does not answer, but is hidden if access is refused.
 function showFailure(error) {
-  const asksForToken = error instanceof Unauthorized && !isReader;
+  const asksForToken = error instanceof Unauthorized && !isReadOnly;
   byId("ask-token").hidden = !asksForToken;
-  if (error instanceof Unauthorized || error instanceof Refused || answeredAt === null) {
+  if (error instanceof Unauthorized || error instanceof Refused || lastSuccessAt === null) {
     main.className = "unanswered";
     update(byId("summary"));
   } else {
     main.className = "outdated";
   }
   document.title = asksForToken ? "meshlb" : "(!) meshlb";
+
   if (asksForToken) {
     update(byId("token-fault"), error.message);
-    showVerdict("", "");
+    showBanner("", "");
   } else if (error instanceof Unauthorized) {
-    showVerdict("error silent", "This node cannot show its status: it cannot read the file in its `admin.token_file`");
+    // On a status page the node adds the token itself, so the user cannot help.
+    showBanner("error silent", "This node cannot show its status: it cannot read the file in its `admin.token_file`");
   } else if (error instanceof Refused) {
-    showVerdict("error silent", `This node refused the request: ${error.message}`);
+    showBanner("error silent", `This node refused the request: ${error.message}`);
   } else {
-    const reason = error.name === "TimeoutError" ? `no response within ${PATIENCE_MS / 1000} s` : error.message;
-    showVerdict("error silent", `This node does not answer: ${reason}; retrying.`,
-      answeredAt && `What you see is from ${moment(answeredAt)}.`);
+    const reason = error.name === "TimeoutError" ? `no response within ${REQUEST_TIMEOUT_MS / 1000} s` : error.message;
+    showBanner("error silent", `This node does not answer: ${reason}; retrying.`,
+      lastSuccessAt && `What you see is from ${moment(lastSuccessAt)}.`);
   }
 }
 
 function askForAll(filter) {
-  const some = (list) => ({ match: filter, limit: limitOf(list) });
+  const queryFor = (list) => ({ match: filter, limit: limitOf(list) });
   return Promise.all([
     ask("/v1/status"), ask("/v1/members", { details: true }), ask("/v1/traffic", { scope: "cluster" }),
-    ask("/v1/pools", some("pools")), ask("/v1/listeners", some("routes")), ask("/v1/events", some("events")),
+    ask("/v1/pools", queryFor("pools")), ask("/v1/listeners", queryFor("routes")), ask("/v1/events", queryFor("events")),
     byId("pins").parentElement.open ? ask("/v1/pins", { limit: PINS_SHOWN }) : null,
   ]);
 }
 
 function showAll([status, { members }, traffic, pools, listeners, { events }, pins], filter) {
-  // An open page may reach a node up to 0.4.1, which reports only its own traffic.
+  // A page that stays open may later reach a node of a release up to 0.4.1, which reports only its
+  // own traffic. So fill in the fields that it lacks.
   traffic = { nodes: { this: status.node, counted: [status.node], missing: {}, older: [] }, since: {}, ...traffic };
   byId("ask-token").hidden = true;
   showFindings(status);
@@ -61,13 +64,14 @@ function showAll([status, { members }, traffic, pools, listeners, { events }, pi
   showListeners(listeners.listeners, filter);
   showCertificates(listeners.certificate_files, status.certificates, filter);
   showAddresses(status.addresses);
-  offerPools(pools.pools, status.pins);
+  updateSessionForm(pools.pools, status.pins);
   if (pins) showPins(pins.pins);
   main.className = "";
-  answeredAt = new Date();
+  lastSuccessAt = new Date();
 }
 
-// A later call replaces this one, whose answers are then for another filter or state.
+// If another refresh starts meanwhile, this one drops its responses: they may be for another filter,
+// or from before a change.
 async function refresh() {
   clearTimeout(timer);
   const round = ++latestRound;
@@ -87,7 +91,7 @@ function refreshIn(delay_ms) {
 }
 
 main.addEventListener("click", ({ target }) => {
-  if (target.dataset.backend) confirmOrder(target);
+  if (target.dataset.backend) confirmBackendState(target);
   if (target.dataset.finding) confirmMute(target);
   if (target.dataset.unfold) {
     unfolded.add(target.dataset.unfold);
@@ -95,11 +99,11 @@ main.addEventListener("click", ({ target }) => {
   }
 });
 byId("order-no").addEventListener("click", () => byId("order").close());
-byId("filter").addEventListener("input", () => refreshIn(TYPING_MS));
+byId("filter").addEventListener("input", () => refreshIn(FILTER_DEBOUNCE_MS));
 byId("pins").parentElement.addEventListener("toggle", refresh);
 byId("token-form").addEventListener("submit", (event) => {
   event.preventDefault();
-  sessionStorage.setItem(TOKEN, byId("token").value);
+  sessionStorage.setItem(TOKEN_STORAGE_KEY, byId("token").value);
   refresh();
 });
 document.addEventListener("visibilitychange", () => document.hidden || refresh());

@@ -1,18 +1,22 @@
-// What an operator reads first: the verdict, the findings, a few figures, members and events.
+// What an operator reads first: the health banner, the findings, key figures, members and events.
+// A finding is a problem that the cluster has detected, as in `meshlb status`.
 
-const FINDINGS_IN_VERDICT = 2;
+const FINDINGS_IN_BANNER = 2;
 const FINDINGS_SHOWN = 4;
 const NODES_SHOWN = 5;
 const EVENTS_SHOWN = 14;
 
-function showVerdict(tone, text, when = "") {
+// Shows `text` in the banner at the top, with the CSS classes `tone`; an empty text hides it.
+function showBanner(tone, text, when = "") {
   byId("verdict").hidden = !text;
   byId("verdict").className = tone;
   update(byId("verdict-text"), text);
   update(byId("verdict-since"), when);
 }
 
+// Returns the manual's advice for a kind of finding.
 function runbook(kind) {
+  // Every second part is between backticks, and so is code.
   const paragraph = (text) => element("p", {}, ...text.split("`").map((part, index) => index % 2 ? code(part) : part));
   return element("details", {}, element("summary", {}, "What to do"),
     ...(RUNBOOKS[kind] ?? []).map(paragraph),
@@ -30,7 +34,8 @@ function muteButton({ id, kind, text, muted_until }) {
 async function confirmMute(button) {
   const { finding, kind, text, muted } = button.dataset;
   const { mutes = [] } = muted ? await ask("/v1/mutes").catch(() => ({})) : {};
-  const target = mutes.some((each) => each.target === kind) ? kind : finding;
+  // If the finding is muted through its whole kind, that mute is the one to end.
+  const target = mutes.some((mute) => mute.target === kind) ? kind : finding;
   const subject = target === kind ? `all findings of the kind ${kind}` : `“${text}”`;
   const send = (method, body) => () =>
     sendChange(target, byId("mute-fault"), method, `/v1/mutes/${encodeURIComponent(target)}`, body);
@@ -38,6 +43,7 @@ async function confirmMute(button) {
   else confirmChange(button, `Mute ${subject} for an hour, on all nodes?`, send("PUT", { for_s: 3600 }));
 }
 
+// `stands_for` is above 1 in an item that sums up further findings of its kind.
 function findingItem(finding, cluster) {
   const { severity, text, detail, causes, nodes, muted_until } = finding;
   const more = nodes.length > NODES_SHOWN ? ` and ${nodes.length - NODES_SHOWN} more` : "";
@@ -57,26 +63,29 @@ function findingItem(finding, cluster) {
 
 // The node decides what is wrong in the cluster, and sends the most severe finding first.
 function showFindings({ node, cluster, findings, muted, unreported }) {
-  const countOf = (some) => sum(some.map((each) => each.stands_for));
+  const countOf = (items) => sum(items.map((finding) => finding.stands_for));
   const count = countOf(findings);
   document.title = `${count ? `(${count}) ` : ""}${node} · meshlb`;
   const all = [...findings, ...muted];
   const shown = unfolded.has("findings") ? all : all.slice(0, FINDINGS_SHOWN);
   byId("findings").hidden = all.length === 0;
   update(byId("trouble"),
-    ...shown.map((each) => findingItem(each, cluster)),
+    ...shown.map((finding) => findingItem(finding, cluster)),
     shown.length < all.length && element("li", {}, unfoldButton("findings", "Show more findings")));
+
   if (findings.length === 0) {
     const note = unreported.length ? `no report from ${counted(unreported.length, "node")}` : "";
-    if (muted.length) showVerdict("muted", `All findings are muted (${number(countOf(muted))})`, note);
-    else showVerdict("good", "All is well", note);
+    if (muted.length) showBanner("muted", `All findings are muted (${number(countOf(muted))})`, note);
+    else showBanner("good", "All is well", note);
     return;
   }
-  const texts = findings.slice(0, FINDINGS_IN_VERDICT).map(({ text }) => text);
+
+  const texts = findings.slice(0, FINDINGS_IN_BANNER).map(({ text }) => text);
   if (count > texts.length) texts.push(`and ${number(count - texts.length)} more`);
+  // The banner says since when the oldest of the most severe findings has lasted.
   const { severity } = findings[0];
-  const times = findings.filter((each) => each.severity === severity).map((each) => each.since);
-  showVerdict(severity, texts.join(" · "), since(times.sort()[0]));
+  const startTimes = findings.filter((finding) => finding.severity === severity).map((finding) => finding.since);
+  showBanner(severity, texts.join(" · "), since(startTimes.sort()[0]));
 }
 
 function showFigures(status, { traffic: points, nodes }) {
@@ -86,6 +95,7 @@ function showFigures(status, { traffic: points, nodes }) {
   const { members, backends, values } = status;
   const outOf = (part, whole) => part === whole ? number(part) : `${number(part)} of ${number(whole)}`;
   const expected = members.alive + members.suspect + members.dead;
+  // Each figure is [title, whose figure it is, value, tone]. `values` is the Redis data, if any.
   const figures = [
     ["Members alive", "cluster", outOf(members.alive, expected), members.dead && "error"],
     ["Backends up", "this node", outOf(backends.up, sum(Object.values(backends))), backends.down && "error"],
@@ -98,28 +108,32 @@ function showFigures(status, { traffic: points, nodes }) {
     element("div", {}, element("dt", {}, `${term} `, small(scope)), element("dd", { class: tone }, value))));
 }
 
-// What the member says of its table, and what this node has found out by comparing.
-function stickTable({ state, synced, sync, witness }) {
+// Describes a member's stick table: whether the member reports it as in sync, and whether this node
+// has found differences to its own. A witness only votes, and has no table.
+function stickTableState({ state, synced, sync, witness }) {
   if (state === "dead" || state === "left") return "";
   if (witness) return "witness";
   if (!synced) return "behind";
   return sync?.differing_keys ? `${counted(sync.differing_keys, "key")} differed` : "in sync";
 }
 
+// A live member may be drained or unready (its `condition`), or sick: degraded, so that it has
+// handed duties such as its floating addresses to others.
 function memberState({ state, condition, duties_given_up }) {
   return state === "alive" ? condition || (duties_given_up.length ? "sick" : state) : state;
 }
 
-// Readers of a status page are not meant to reach the admin ports.
+// Links to the member's own dashboard, except on a status page, whose readers are not meant to reach
+// the admin ports.
 function memberName({ name, is_self, admin_url }) {
-  const isLinked = !is_self && !isReader && /^https?:\/\//.test(admin_url);
+  const isLinked = !is_self && !isReadOnly && /^https?:\/\//.test(admin_url);
   return element("strong", {}, isLinked ? element("a", { href: admin_url }, name) : name);
 }
 
 function memberLoad({ state, witness, requests_per_s, connections, cpu_cores }) {
   if (witness || state === "dead" || state === "left") return null;
-  const figure = (term, value, unit) =>
-    element("div", {}, element("dt", {}, small(term)), element("dd", {}, value == null ? "unknown" : unit(value)));
+  const figure = (term, value, format) =>
+    element("div", {}, element("dt", {}, small(term)), element("dd", {}, value == null ? "unknown" : format(value)));
   return element("dl", {},
     figure("Requests/s", requests_per_s, short),
     figure("Connections", connections, number),
@@ -128,18 +142,20 @@ function memberLoad({ state, witness, requests_per_s, connections, cpu_cores }) 
 
 function showMembers(members, status) {
   const details = (member) => [
-    member.address, member.zone, member.version !== status.version && member.version, stickTable(member),
+    member.address, member.zone, member.version !== status.version && member.version, stickTableState(member),
     member.duties_given_up.length && `duties given up: ${member.duties_given_up.join(", ")}`,
   ];
-  const missingFirst = (one, other) => (memberState(one) === "alive") - (memberState(other) === "alive");
-  update(byId("members"), ...members.sort(missingFirst).map((member) => element("li", {},
+  const troubledFirst = (one, other) => (memberState(one) === "alive") - (memberState(other) === "alive");
+  update(byId("members"), ...members.sort(troubledFirst).map((member) => element("li", {},
     element("span", {}, memberName(member), member.is_self && small(" (this node)")),
     state(memberState(member)),
     small(details(member).filter(Boolean).join(" · ")),
+    // `for_s` is the age of the membership state, and not that of a condition such as "sick".
     small(memberState(member) === member.state && `for ${duration(member.for_s)}`),
     memberLoad(member))));
 }
 
+// Shows which node holds each floating address (virtual IP).
 function showAddresses(addresses) {
   const rows = Object.entries(addresses);
   byId("floating").hidden = rows.length === 0;
@@ -155,20 +171,22 @@ function showAddresses(addresses) {
 }
 
 // Leaves out the start and end of a finding that only repeats an event, such as a backend going down.
-function withoutEchoes(events) {
-  const latest = new Map(); // the text of the latest change of each backend and member
-  const echoes = new Set();
+function withoutRedundantFindings(events) {
+  const latestChanges = new Map(); // The text of the latest change of each backend and member.
+  const hiddenFindings = new Set(); // The ids of the findings whose start was left out.
   return events.filter(({ event, text, fields }) => {
-    if (/^backend is (up|down)$/.test(event)) latest.set(`${fields.pool}/${fields.backend}`, text);
-    if (event === "member changed") latest.set(fields.member, text);
-    if (event === "finding ended") return !echoes.delete(fields.id);
-    const isEcho = event === "finding started" && [...latest.values()].some((each) => each.startsWith(fields.text));
-    if (isEcho) echoes.add(fields.id);
-    return !isEcho;
+    if (/^backend is (up|down)$/.test(event)) latestChanges.set(`${fields.pool}/${fields.backend}`, text);
+    if (event === "member changed") latestChanges.set(fields.member, text);
+    if (event === "finding ended") return !hiddenFindings.delete(fields.id);
+    const isRedundant = event === "finding started"
+      && [...latestChanges.values()].some((change) => change.startsWith(fields.text));
+    if (isRedundant) hiddenFindings.add(fields.id);
+    return !isRedundant;
   });
 }
 
-// Groups successive events of one kind, such as all backends of a machine going down.
+// Groups successive events of one kind, such as all backends of a machine going down, into runs.
+// Returns a list of events for each line to show.
 function runsOf(events) {
   const runs = [];
   for (const event of events) {
@@ -177,7 +195,9 @@ function runsOf(events) {
     if (isAlike) runs.at(-1).push(event);
     else runs.push([event]);
   }
-  return runs.flatMap((run) => run.length > 3 && !unfolded.has(`run/${run.at(-1).at}`) ? [run] : run.map((each) => [each]));
+  // A run stays on one line only if it is long, and the user has not expanded it.
+  const isCollapsed = (run) => run.length > 3 && !unfolded.has(`run/${run.at(-1).at}`);
+  return runs.flatMap((run) => isCollapsed(run) ? [run] : run.map((event) => [event]));
 }
 
 function eventItem([event, ...alike]) {
@@ -189,7 +209,7 @@ function eventItem([event, ...alike]) {
 }
 
 function showEvents(events, filter) {
-  const runs = runsOf(withoutEchoes(events).reverse());
+  const runs = runsOf(withoutRedundantFindings(events).reverse());
   const shown = unfolded.has("events") ? runs : runs.slice(0, EVENTS_SHOWN);
   const days = new Map();
   for (const run of shown) {
@@ -197,6 +217,7 @@ function showEvents(events, filter) {
     if (!days.has(day)) days.set(day, element("ol"));
     days.get(day).append(eventItem(run));
   }
+  // If the node has sent as many events as were requested, it may have more.
   const hasMore = shown.length < runs.length || events.length === limitOf("events");
   update(byId("events"),
     ...[...days].flatMap(([day, list]) => [element("h3", {}, day), list]),

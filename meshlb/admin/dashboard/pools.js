@@ -1,18 +1,19 @@
 // Pools with their backends, and the buttons that set the state of a backend.
+// The API calls a state that an operator has set an `order`.
 
 const BACKENDS_SHOWN = 12;
 const BACKEND_COLUMNS = [
   ["Backend"], ["State", "whole"], ["Weight", "number"], ["Connections", "number"], ["Requests", "number"],
   ["Errors", "number"], ["Median / 95 %", "number"], ["Pins", "number"], ["Actions", "action"],
 ];
-const URGENCY = { down: 0, failing: 0, draining: 1, maintenance: 1, up: 2 };
+const SORT_RANK = { down: 0, failing: 0, draining: 1, maintenance: 1, up: 2 };
 
 // A backend may pass its health checks, and yet fail its clients.
 function stateOf(backend) {
   return backend.state === "up" && backend.failing ? "failing" : backend.state;
 }
 
-function orderButtons(pool, backend) {
+function stateButtons(pool, backend) {
   const current = backend.order?.state ?? "up";
   const button = (kind, text, state) => element("button", {
     type: "button", class: "order", id: `${kind}/${pool.name}/${backend.name}`, "aria-label": `${text}: ${backend.name}`,
@@ -23,7 +24,7 @@ function orderButtons(pool, backend) {
     current !== "maintenance" && button("maintenance", "Maintenance", "maintenance"));
 }
 
-function confirmOrder(button) {
+function confirmBackendState(button) {
   const { pool, backend, state } = button.dataset;
   const question = {
     draining: `Drain ${backend} of pool ${pool} on all nodes? It keeps its sessions and gets no new ones.`,
@@ -34,7 +35,8 @@ function confirmOrder(button) {
   confirmChange(button, question, () => sendChange(backend, byId("order-fault"), "PUT", path, { state }));
 }
 
-// Why a backend is in its state, has its weight, or gets fewer new sessions than the others.
+// Says why a backend is in its state, has its weight, or gets fewer new sessions than the others.
+// `reason` explains its health, and `reserve` why it is up but unused, as a backup backend is.
 function reasons({ order, reason, reserve, weight_override, configured_weight, warmth }) {
   const by = (override) => `by an operator at ${override.by}, ${moment(override.at)}`;
   return [
@@ -46,7 +48,7 @@ function reasons({ order, reason, reserve, weight_override, configured_weight, w
   ].filter(Boolean).join("; ");
 }
 
-// A plus marks a minimum: some node is not counted.
+// A plus sign marks a lower bound, because the connections of some node are not counted.
 function connections(pool, backend, isMinimum) {
   const { connections, waiting } = backend.cluster;
   return `${number(connections)}${isMinimum ? "+" : ""}`
@@ -68,15 +70,16 @@ function backendRows(pool, backend, isMinimum) {
       requests && (errors ? toned("error", number(errors)) : "0"),
       backend.median_s !== null && `${latency(backend.median_s)} / ${latency(backend.p95_s)}`,
       number(backend.pins),
-      maySteer && orderButtons(pool, backend),
+      maySteer && stateButtons(pool, backend),
     ]),
     why && noteRow(BACKEND_COLUMNS, isFailing || backend.state === "down" ? "error" : "", why),
   ];
 }
 
-// Returns nothing for a pool that has not been used lately.
-function stickiness({ known, new: begun, keyless, moved }) {
-  const total = known + begun + keyless;
+// Sums up how well stickiness works; the result is empty for a pool that has not been used lately.
+// Requests had a `known` session, a new one, or no session key. `moved` counts sessions by reason.
+function stickiness({ known, new: newSessions, keyless, moved }) {
+  const total = known + newSessions + keyless;
   const moves = Object.values(moved).reduce((sum, count) => sum + count, 0);
   const why = Object.entries(moved).map(([reason, count]) => `${reason}: ${number(count)}`).join(", ");
   return [
@@ -96,9 +99,10 @@ function poolGroup(pool, filter, isMinimum) {
       pool.sessions && stickiness(pool.sessions),
     ].filter(Boolean).join(" · ")),
     pool.unserved && element("span", { class: "state error" }, "not served"));
-  const backends = pool.backends.filter((each) => matches(pool.name, each.name, each.address, stateOf(each)));
-  // A short list keeps its order, so that a button does not move when a state changes.
-  if (backends.length > BACKENDS_SHOWN) backends.sort((one, other) => URGENCY[stateOf(one)] - URGENCY[stateOf(other)]);
+  const backends = pool.backends.filter((backend) => matches(pool.name, backend.name, backend.address, stateOf(backend)));
+  // A long list is cut, so it shows problems first. A short list keeps its order, so that a button
+  // does not move when a state changes.
+  if (backends.length > BACKENDS_SHOWN) backends.sort((one, other) => SORT_RANK[stateOf(one)] - SORT_RANK[stateOf(other)]);
   const list = `pool/${pool.name}`;
   const shown = unfolded.has(list) ? backends : backends.slice(0, BACKENDS_SHOWN);
   return group(BACKEND_COLUMNS, heading, [
@@ -108,8 +112,8 @@ function poolGroup(pool, filter, isMinimum) {
   ]);
 }
 
-// Says how much of a list the node has left out.
-function remainder(list, shown, matching, thing) {
+// Says how much of a list is left out, with a button for more; returns false if all is shown.
+function truncationNote(list, shown, matching, thing) {
   return shown < matching && element("p", { class: "more" },
     `${number(shown)} of ${counted(matching, thing)}. Use the filter to find the others. `,
     !unfolded.has(list) && unfoldButton(list, "Show more"));
@@ -123,5 +127,5 @@ function showPools({ pools, matching, nodes }, filter) {
     pools.length
       ? groupedTable(BACKEND_COLUMNS, pools.map((pool) => poolGroup(pool, filter, missing.length > 0)))
       : empty(filter ? "No pool or backend matches the filter." : "This node has no pools."),
-    remainder("pools", pools.length, matching, "pool"));
+    truncationNote("pools", pools.length, matching, "pool"));
 }

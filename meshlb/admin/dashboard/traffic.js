@@ -1,17 +1,20 @@
-// The charts. A line is a name, a tone and a list of numbers, with null where there is nothing to draw.
+// The traffic charts, drawn as SVG. Each line of a chart is [name, tone (a CSS class), values], with
+// null among the values where there is nothing to draw.
 
-const STEP_S = 10; // from one point to the next
-const NOTICEABLE_WAIT_S = 0.1; // from which on the charts of overload appear
+const STEP_S = 10; // The time from one point to the next.
+const NOTICEABLE_WAIT_S = 0.1; // The charts of overload appear if queued clients wait this long.
 
-// Returns the stretches without a gap, as lists of [x, y]; a lone point becomes a short stroke.
-function stretches(values, top) {
-  const found = [[]];
+// Cuts a line at its gaps, and returns the segments as lists of [x, y]. x is the index of a value,
+// and y runs from 0 at the value `top` to 100 at the bottom.
+function segmentsOf(values, top) {
+  const segments = [[]];
   values.forEach((value, x) => {
-    if (value == null) found.push([]);
-    else found.at(-1).push([x, 100 - (100 * value) / top]);
+    if (value == null) segments.push([]);
+    else segments.at(-1).push([x, 100 - (100 * value) / top]);
   });
+  // A lone point would be invisible, so it becomes a stroke of about 1 % of the chart's width.
   const stroke = ([x, y]) => [-1, 1].map((side) => [x + side * values.length / 180, y]);
-  return found.filter(({ length }) => length).map((each) => each.length > 1 ? each : stroke(each[0]));
+  return segments.filter(({ length }) => length).map((segment) => segment.length > 1 ? segment : stroke(segment[0]));
 }
 
 // Returns the end of an axis: a round number whose half is round too.
@@ -23,36 +26,42 @@ function axisTop(highest) {
 const axis = (kind, labels) =>
   element("div", { class: `axis ${kind}`, "aria-hidden": "true" }, ...labels.map((label) => element("span", {}, label)));
 
-function chart(title, unit, times, lines) {
+// Returns a chart. `format` turns a value into text, and `timeLabels` go below the x axis.
+function chart(title, format, timeLabels, lines) {
   const highest = Math.max(...lines.flatMap(([, , values]) => values.map((value) => value ?? 0)));
   const top = axisTop(highest);
+
+  // The template has an empty polygon and an empty polyline, which are copied for each segment.
   const drawing = byId("drawing").content.firstElementChild.cloneNode(true);
   const [area, line] = drawing.children;
   drawing.replaceChildren();
-  drawing.setAttribute("viewBox", `0 0 ${lines[0][2].length - 1} 100`);
+  const [, , firstValues] = lines[0];
+  drawing.setAttribute("viewBox", `0 0 ${firstValues.length - 1} 100`);
   const draw = (blank, tone, points) => {
     const shape = drawing.appendChild(blank.cloneNode());
     shape.setAttribute("class", tone);
     shape.setAttribute("points", points.join(" "));
   };
   for (const [, tone, values] of lines) {
-    for (const points of stretches(values, top)) {
+    for (const points of segmentsOf(values, top)) {
       draw(area, tone, [[points[0][0], 100], ...points, [points.at(-1)[0], 100]]);
       draw(line, tone, points);
     }
   }
+
   const latest = lines.map(([name, tone, values]) =>
-    element("span", { class: tone }, `${name} ${values.at(-1) == null ? "–" : unit(values.at(-1))}`));
-  const heading = element("strong", {}, `${title} `, small(`peak ${unit(highest)}`));
+    element("span", { class: tone }, `${name} ${values.at(-1) == null ? "–" : format(values.at(-1))}`));
+  const heading = element("strong", {}, `${title} `, small(`peak ${format(highest)}`));
   return element("figure", {}, element("figcaption", {}, heading, ...latest),
-    element("div", { class: "plot" }, axis("values", [unit(top), unit(top / 2), "0"]), drawing, axis("times", times)));
+    element("div", { class: "plot" }, axis("values", [format(top), format(top / 2), "0"]), drawing, axis("times", timeLabels)));
 }
 
-// Returns whose requests are counted, in a few words.
-function trafficScope({ counted, missing, older, this: me }) {
-  const lacking = Object.keys(missing).length + older.length;
-  if (lacking) return `${counted.length} of ${counted.length + lacking} nodes`;
-  return counted.length > 1 ? `all ${counted.length} nodes` : counted[0] === me ? "this node" : counted[0];
+// Says in a few words whose requests are counted. `older` lists the nodes whose release cannot report.
+function trafficScope({ counted, missing, older, this: thisNode }) {
+  const uncounted = Object.keys(missing).length + older.length;
+  if (uncounted) return `${counted.length} of ${counted.length + uncounted} nodes`;
+  if (counted.length > 1) return `all ${counted.length} nodes`;
+  return counted[0] === thisNode ? "this node" : counted[0];
 }
 
 function showTrafficGaps({ missing, older }, since) {
@@ -75,18 +84,20 @@ function showTraffic({ traffic: points, nodes, since }) {
     update(byId("traffic"), empty(`The first numbers appear ${STEP_S} seconds after the node has started.`));
     return;
   }
-  // One point is drawn as a line, too.
-  const all = (field) => (points.length > 1 ? points : [...points, ...points]).map((point) => point[field]);
-  const span_ms = 1000 * STEP_S * (all("at").length - 1);
+
+  // Returns the values of one field. A single point is doubled, so that it is drawn as a line.
+  const series = (field) => (points.length > 1 ? points : [...points, ...points]).map((point) => point[field]);
+  const span_ms = 1000 * STEP_S * (series("at").length - 1);
   const times = [1, 0.5, 0].map((share) => timeOf(new Date(points.at(-1).at) - share * span_ms));
-  const failures = (field) => [["now", all(field).some(Boolean) ? "error" : "info", all(field)]];
-  const isOverloaded = all("wait_p95_s").some((wait_s) => wait_s >= NOTICEABLE_WAIT_S) || all("shed_per_s").some(Boolean);
+  const failures = (field) => [["now", series(field).some(Boolean) ? "error" : "info", series(field)]];
+  const isOverloaded = series("wait_p95_s").some((wait_s) => wait_s >= NOTICEABLE_WAIT_S) || series("shed_per_s").some(Boolean);
+  // The tones "one" and "two" are the colours of a first and a second line.
   update(byId("traffic"),
-    chart("Requests/s", short, times, [["now", "one", all("requests_per_s")]]),
-    all("connections").some((count) => count != null)
-      && chart("Open connections", short, times, [["now", "one", all("connections")]]),
+    chart("Requests/s", short, times, [["now", "one", series("requests_per_s")]]),
+    series("connections").some((count) => count != null)
+      && chart("Open connections", short, times, [["now", "one", series("connections")]]),
     chart("Errors (5xx)/s", short, times, failures("errors_per_s")),
-    chart("Time to first byte", latency, times, [["median", "one", all("median_s")], ["95 % below", "two", all("p95_s")]]),
-    isOverloaded && chart("Wait of queued clients", latency, times, [["95 % below", "two", all("wait_p95_s")]]),
+    chart("Time to first byte", latency, times, [["median", "one", series("median_s")], ["95 % below", "two", series("p95_s")]]),
+    isOverloaded && chart("Wait of queued clients", latency, times, [["95 % below", "two", series("wait_p95_s")]]),
     isOverloaded && chart("Clients shed per second", short, times, failures("shed_per_s")));
 }

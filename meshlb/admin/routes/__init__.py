@@ -1,1 +1,4 @@
-"""The routes of the admin API, one module for each subject; see `meshlb.admin.route`."""
+"""The handlers of the admin API, with one module for each subject.
+
+The `@route` decorator in `meshlb.admin.route` declares them, and explains its arguments.
+"""

@@ -1,4 +1,9 @@
-"""The routes that set the states and weights of backends, and empty and probe them."""
+"""The routes that set the states and weights of backends, move their sessions, and probe them.
+
+A state or weight that is set here is an override, which takes precedence over the configuration;
+the API calls it an order. Pools that share their sessions (the option `sessions_of`) are partners,
+and get the same overrides. A lockdown is the time while stolen cluster secrets are being replaced.
+"""
 
 from typing import Final
 
@@ -64,11 +69,11 @@ class WeightOrder(ReceiptView):
 )
 async def _set_state(call: Call) -> BackendOrder:
     """Set the state of a backend."""
-    call.backend()
+    call.backend()  # Refuse an unknown backend before waiting for the body.
     state = await _wanted_state(call)
-    pool, backend = call.backend()  # A reload may have come before the body.
-    for each in pool.sharing(backend.name):
-        receipt = await override_states(call.mesh, each.name, [backend.name], state)
+    pool, backend = call.backend()  # Look it up again, as a reload may have replaced it meanwhile.
+    for sharing_pool in pool.sharing(backend.name):
+        receipt = await override_states(call.mesh, sharing_pool.name, [backend.name], state)
     return {"pool": pool.name, "backend": backend.name, "state": state, **receipt_view(receipt)}
 
 
@@ -83,20 +88,22 @@ async def _set_state(call: Call) -> BackendOrder:
 )
 async def _set_all_states(call: Call) -> PoolOrder:
     """Set the state of all backends of a pool."""
-    call.pool()
+    call.pool()  # Refuse an unknown pool before waiting for the body.
     state = await _wanted_state(call)
-    pool = call.pool()  # A reload may have come before the body.
-    for each in (pool, *pool.partners):
-        receipt = await override_states(call.mesh, each.name, list(each.backends), state)
+    pool = call.pool()  # Look it up again, as a reload may have replaced it meanwhile.
+    for sharing_pool in (pool, *pool.partners):
+        receipt = await override_states(
+            call.mesh, sharing_pool.name, list(sharing_pool.backends), state
+        )
     return {"pool": pool.name, "state": state, **receipt_view(receipt)}
 
 
 async def _wanted_state(call: Call) -> BackendState:
-    wanted = (await call.body()).get("state")
-    if wanted not in SETTABLE_STATES:
-        words = ", ".join(f'"{state}"' for state in SETTABLE_STATES)
-        raise bad_request(f"`state` must be one of {words}")
-    return BackendState(wanted)
+    requested = (await call.body()).get("state")
+    if requested not in SETTABLE_STATES:
+        choices = ", ".join(f'"{state}"' for state in SETTABLE_STATES)
+        raise bad_request(f"`state` must be one of {choices}")
+    return BackendState(requested)
 
 
 @route(
@@ -112,10 +119,10 @@ async def _wanted_state(call: Call) -> BackendState:
 )
 async def _set_weight(call: Call) -> WeightOrder:
     """Override the weight of a backend."""
-    wanted = (await call.body()).get("weight")
-    if type(wanted) is not int or not 0 <= wanted <= WEIGHT_MAX:
+    requested = (await call.body()).get("weight")
+    if type(requested) is not int or not 0 <= requested <= WEIGHT_MAX:
         raise bad_request(f"`weight` must be a whole number from 0 to {WEIGHT_MAX}")
-    return await _override_weight(call, wanted)
+    return await _override_weight(call, requested)
 
 
 @route(
@@ -132,10 +139,11 @@ async def _reset_weight(call: Call) -> WeightOrder:
 
 
 async def _override_weight(call: Call, weight: int | None) -> WeightOrder:
+    """Override the weight of the backend in the path; None returns to the configured weight."""
     pool, backend = call.backend()
     configured = backend.configured_weight
-    for each in pool.sharing(backend.name):
-        receipt = await override_setting(call.mesh, WEIGHT, each.name, backend.name, weight)
+    for sharing_pool in pool.sharing(backend.name):
+        receipt = await override_setting(call.mesh, WEIGHT, sharing_pool.name, backend.name, weight)
     return {
         "pool": pool.name,
         "backend": backend.name,
@@ -179,8 +187,10 @@ async def _move(call: Call) -> MovedView:
         type(weight) is int and 0 <= weight <= WEIGHT_MAX for weight in onto.values()
     ):
         raise bad_request(f"`onto` must map backends to whole numbers from 0 to {WEIGHT_MAX}")
+    # Any field that is left in `body` is unknown.
     if body or not ({type(start), type(end)} <= {int, float} and 0 <= start <= end <= 1):
         raise bad_request('the body must be {"from": A, "to": B}, with 0 ≤ A ≤ B ≤ 1')
+
     splits = call.serving.plane.route_splits.values()
     return await call.parts.draining.move(*call.backend(), splits, start=start, end=end, onto=onto)
 

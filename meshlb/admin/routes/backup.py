@@ -1,6 +1,11 @@
 """The routes of `meshlb backup` and `meshlb restore`, which work page by page and keep no state.
 
-All use POST: with no token configured, `guard` would admit a GET that a listener has forwarded.
+A backup has the key with which session keys are hashed, the operators' overrides (which the API
+calls orders), the configuration files, the pins (stick-table entries), and the values of the Redis
+port.
+
+All routes use POST, even those that only read. If no token is configured, `guard` would admit a GET
+that one of the node's listeners has forwarded.
 """
 
 from collections.abc import Iterator, Sequence
@@ -65,6 +70,7 @@ _route = partial(
     body=RECORDS,
     errors={409: REFUSALS},
 )
+"""The decorator `route`, with the defaults of this module."""
 
 T = TypeVar("T")
 
@@ -87,10 +93,13 @@ async def _begin_backup(call: Call) -> Records:
     """
     _check_node(call)
     stores = call.parts.stores
+    # A node without a Redis port cannot read out Redis data. If it holds some as a voter, refuse
+    # rather than omit it. The key of a Redis value begins with the number of its database.
     if stores.ports.values is None and stores.voting is not None:
-        with suppress(ValuesError):  # It has no vote, and so no values.
+        with suppress(ValuesError):  # This node has no vote, and so holds no values.
             if any(key[0] < backup.DATABASES for key in stores.voting.shared.keys(None, 1)):
                 raise _no_values()
+
     overrides = encode(stores.mesh.overrides.all())
     cookie_keys = () if stores.mesh.keys is None else stores.mesh.keys.cookie_keys()
     return _binary(
@@ -114,7 +123,8 @@ async def _read_files(call: Call) -> Records:
     if (keys := call.mesh.keys) is None:
         raise AdminError(409, "no_cluster", "the backup of a node without a cluster has no files")
     files = await in_own_thread(files_before_edits, call.config, dict(proofs))
-    keys.refuse_in_lockdown()  # Again, as the files may have been replaced meanwhile.
+    # If the cluster's secrets were reported stolen meanwhile, the files may have the new secret.
+    keys.refuse_in_lockdown()
     return _binary(pack_files(files))
 
 
@@ -125,9 +135,15 @@ async def _list_pins(call: Call) -> Records:
     _check_node(call)
     if 0 < len(after) < SESSION_KEY_BYTES:
         raise bad_request("the body must be empty, or the last key of the previous page")
-    if not after and (late := await fetch_missed_pins(call.mesh)) and not call.flag("force"):
-        message = f"this node may lack pins of {', '.join(late)}; ask another node, or add --force"
-        raise AdminError(503, "not_ready", message)
+
+    if not after:  # Before the first page, catch up with the peers.
+        not_compared = await fetch_missed_pins(call.mesh)
+        if not_compared and not call.flag("force"):
+            message = (
+                f"this node may lack pins of {', '.join(not_compared)}; ask another node, or add"
+                " --force"
+            )
+            raise AdminError(503, "not_ready", message)
     return _page(call, backup.PINS.pack(saved_pins(call.parts.stores.store, after or None)))
 
 
@@ -138,9 +154,10 @@ async def _read_range(call: Call) -> Records:
 
     async def read_range(after: bytes) -> ValueRange:
         assert call.parts.stores.ports.values is not None
-        found = await call.parts.stores.ports.values.shared.read_range(after)
-        _check_node(call)  # A minority answers without asking anybody.
-        return found
+        value_range = await call.parts.stores.ports.values.shared.read_range(after)
+        # Check again: a node that has lost the majority reads without asking the other voters.
+        _check_node(call)
+        return value_range
 
     with _keyspace(call) as keyspace:
         from meshlb.redis.keys.saved_values import values_after
@@ -152,9 +169,10 @@ async def _read_range(call: Call) -> Records:
 @_route("/v1/backup/keys", confirm=READS, is_step=True, body="application/octet-stream")
 async def _list_keys(call: Call) -> Records:
     """Return a page of Redis keys, from the one in the body on."""
-    start = await call.content(BODY_BYTES_MAX) or b"\0"
+    start = await call.content(BODY_BYTES_MAX) or b"\0"  # The first byte is the database's number.
     with _keyspace(call) as keyspace:
-        from meshlb.redis.keys.saved_values import keys_from  # Most nodes have no Redis clients.
+        # This is imported late, because most nodes have no Redis clients.
+        from meshlb.redis.keys.saved_values import keys_from
 
         return _page(call, backup.KEYS.pack(tuple(await keys_from(keyspace, start))))
 
@@ -178,23 +196,32 @@ async def _read_values(call: Call) -> Records:
 )
 async def _begin_restore(call: Call) -> RestoredOrders:
     """Begin a restore with the hash key and the overrides."""
-    saved, mesh = await _body(call, backup.CLUSTER), call.mesh
+    saved = await _body(call, backup.CLUSTER)
+    mesh = call.mesh
     _check_node(call)
     try:
-        overrides = [each for each in decode(saved.orders) if isinstance(each, Override)]
+        overrides = [
+            override for override in decode(saved.orders) if isinstance(override, Override)
+        ]
     except WireError as error:
         raise bad_request(f"the overrides are malformed: {error}") from None
-    has_settings = any(isinstance(it, SettingOverride) and not is_reset(it) for it in overrides)
-    if has_settings and (older := mesh.lacking(Feature.SETTINGS)):
-        raise too_old(older, "the overrides in this backup")
-    refusal = adopt_hash_key(call.parts.stores, saved, is_new=call.flag("new"))
+
+    # Unlike a backend's state, an overridden setting such as a weight needs `Feature.SETTINGS`.
+    has_settings = any(
+        isinstance(override, SettingOverride) and not is_reset(override) for override in overrides
+    )
+    if has_settings and (too_old_members := mesh.lacking(Feature.SETTINGS)):
+        raise too_old(too_old_members, "the overrides in this backup")
+
+    # If the hash key is not adopted, the overrides are still restored, but no pins can follow.
+    why_no_pins = adopt_hash_key(call.parts.stores, saved, is_new=call.flag("new"))
     try:
         copied = await mesh.restore_overrides(overrides)
     except OverrideLimitError as error:
         raise AdminError(409, "too_many", str(error)) from None
     return {
         "orders": {"copied": copied, "kept": len(overrides) - copied},
-        "pins_refused": refusal,
+        "pins_refused": why_no_pins,
         "fingerprint": backup.fingerprint_of(call.parts.stores.hash_key()),
     }
 
@@ -204,7 +231,7 @@ async def _restore_pins(call: Call) -> dict[str, int]:
     """Restore a page of pins, and count those `copied`, `kept` and `expired`."""
     pins = await _body(call, backup.PINS)
     _check_node(call)
-    if any(len(name.encode()) > NAME_BYTES_MAX for it in pins for name in (it.pool, it.backend)):
+    if any(len(name.encode()) > NAME_BYTES_MAX for pin in pins for name in (pin.pool, pin.backend)):
         raise bad_request("a pin has a name that is too long")
     return await restore_pins(call.parts.stores, pins)
 
@@ -221,7 +248,7 @@ async def _load_table(call: Call) -> dict[str, int]:
     _check_node(call)
     pool = pool_named(call.serving, page.pool)
     for pin in page.pins:
-        backend_named(pool, pin.backend)
+        backend_named(pool, pin.backend)  # This raises for an unknown backend.
     return await load_pins(call.parts.stores, pool, page.pins)
 
 
@@ -236,9 +263,9 @@ async def _write_values(call: Call) -> dict[Literal["outcomes"], Sequence[str]]:
 
 
 def _check_node(call: Call) -> None:
-    """Refuse if this node may lack something that the cluster has."""
+    """Raise `AdminError` if this node may lack data that the cluster has."""
     mesh = call.mesh
-    if mesh.members()[0].is_witness:
+    if mesh.members()[0].is_witness:  # The first member is this node. A witness only votes.
         raise AdminError(409, "witness", "a witness has no sessions; ask another node")
     is_ready, reason = mesh.readiness()
     if not is_ready:
@@ -253,7 +280,7 @@ def _check_node(call: Call) -> None:
 
 @contextmanager
 def _keyspace(call: Call) -> Iterator["Keyspace"]:
-    """Yield the keys of Redis clients, and turn the cluster's refusals into those of the API."""
+    """Yield the Redis port's data, and turn the cluster's refusals into errors of the API."""
     _check_node(call)
     if (keyspace := call.parts.stores.ports.redis.keyspace) is None:
         raise _no_values()
@@ -263,7 +290,7 @@ def _keyspace(call: Call) -> Iterator["Keyspace"]:
         message = "the cluster has no room for more values; raise redis.max_total, and repeat this"
         raise AdminError(409, "store_full", message) from None
     except ValuesError as error:
-        if error.code == "ERR":
+        if error.code == "ERR":  # Redis' generic error code, for example from a non-voter.
             raise AdminError(409, "no_values", str(error)) from None
         raise AdminError(503, "not_ready", str(error)) from None
 

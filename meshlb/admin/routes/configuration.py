@@ -1,4 +1,8 @@
-"""The routes that apply another configuration, at this node or at all of them."""
+"""The routes that apply another configuration, or rotate the credentials that it names.
+
+A reload makes this node read its own file again. A push sends a file to all nodes, which apply it
+together. A lockdown is the time while stolen cluster secrets are being replaced.
+"""
 
 import json
 from base64 import b64decode
@@ -44,12 +48,12 @@ FILES: Final = (
 async def _reload(call: Call) -> dict[Literal["changes"], Sequence[str]]:
     """Make this node apply its configuration file again."""
     try:
-        found = await call.config.reloader.reload()
+        changes = await call.config.reloader.reload()
     except ConfigError as error:
         is_partial = isinstance(error, PartlyAppliedError)
         message = "only partly reloaded" if is_partial else "not reloaded, and nothing was changed"
         raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
-    return {"changes": (*map(str, found), *call.config.reloader.warnings)}
+    return {"changes": (*map(str, changes), *call.config.reloader.warnings)}
 
 
 @route(
@@ -75,16 +79,16 @@ async def _push(call: Call) -> PushView:
 
     With any other media type than `application/json`, the body is the file itself.
     """
-    by = _author(call)
+    author = _author(call)
     is_forced = call.flag("force")
     is_for_upgrade = call.flag("for_upgrade")
-    content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
+    content, attached_files = _with_files(call, await call.content(PUSHED_BYTES_MAX))
     if call.config.pushing is None:
         raise _no_cluster()
     return await call.config.pushing.push(
         content,
-        beside=beside,
-        by=by,
+        beside=attached_files,
+        by=author,
         is_forced=is_forced,
         is_for_upgrade=is_for_upgrade,
         takes_addresses=call.flag(TAKE.name),
@@ -102,21 +106,26 @@ async def _push(call: Call) -> PushView:
 )
 async def _preview(call: Call) -> PushPreviewView:
     """Have all live members check a file as for a push, and say what it would change."""
-    by = _author(call)
+    author = _author(call)
     is_forced = call.flag("force")
-    content, beside = _with_files(call, await call.content(PUSHED_BYTES_MAX))
+    content, attached_files = _with_files(call, await call.content(PUSHED_BYTES_MAX))
     if call.config.pushing is None:
         raise _no_cluster()
     return await call.config.pushing.preview(
-        content, beside=beside, by=by, is_forced=is_forced, takes_addresses=call.flag(TAKE.name)
+        content,
+        beside=attached_files,
+        by=author,
+        is_forced=is_forced,
+        takes_addresses=call.flag(TAKE.name),
     )
 
 
 def _author(call: Call) -> str:
-    by = call.query.get("by") or "somebody"
-    if len(by) > BY_CHARACTERS_MAX or not by.isprintable():
+    """Return the name that the caller gives for itself in the parameter `author`."""
+    author = call.query.get("by") or "somebody"
+    if len(author) > BY_CHARACTERS_MAX or not author.isprintable():
         raise bad_request(f"`by` must have at most {BY_CHARACTERS_MAX} printable characters")
-    return by
+    return author
 
 
 def _no_cluster() -> AdminError:
@@ -143,9 +152,12 @@ def _no_cluster() -> AdminError:
 async def _rotate(call: Call) -> RotationView:
     """Begin or finish the rotation of an admin token, the Redis password or the CA."""
     body = await call.body()
-    label = body.pop("credential", None)
+    credential = body.pop("credential", None)
     finish = body.pop("finish", False)
-    if body or not (isinstance(label, str) and label.isprintable() and isinstance(finish, bool)):
+    # Any field that is left in `body` is unknown.
+    if body or not (
+        isinstance(credential, str) and credential.isprintable() and isinstance(finish, bool)
+    ):
         raise bad_request(
             'the body must have "credential": "token", "token NAME", "redis-password" or "ca", and'
             ' may have "finish": true'
@@ -153,17 +165,23 @@ async def _rotate(call: Call) -> RotationView:
     if call.config.rotator is None:
         message = "this node is a witness or in no cluster: replace its file, and send it a SIGHUP"
         raise AdminError(409, "no_cluster", message)
-    return await call.config.rotator.rotate(label, finish=finish)
+    return await call.config.rotator.rotate(credential, finish=finish)
 
 
 def _with_files(call: Call, body: bytes) -> tuple[bytes, dict[str, bytes]]:
-    """Return the configuration that a request carries, and the files that come with it."""
+    """Return the configuration file that a request carries, and the files that come with it.
+
+    A JSON body has all of them in base64. Any other body is the configuration file itself.
+    """
     if call.request.headers.get("content-type") != "application/json":
         return body, {}
     try:
-        sent = json.loads(body)
-        files = {str(name): b64decode(each, validate=True) for name, each in sent["files"].items()}
-        return b64decode(sent["configuration"], validate=True), files
+        document = json.loads(body)
+        files = {
+            str(name): b64decode(encoded, validate=True)
+            for name, encoded in document["files"].items()
+        }
+        return b64decode(document["configuration"], validate=True), files
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         message = '{"configuration": BASE64, "files": {NAME: BASE64}}'
         raise bad_request(f"the body must be a configuration file, or {message}") from None

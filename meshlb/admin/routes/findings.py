@@ -1,4 +1,8 @@
-"""The routes about findings, their mutes and the webhook."""
+"""The routes that list and mute findings, and test the webhook that is notified of them.
+
+A finding is a problem that `meshlb status` reports. A lockdown is the time while stolen cluster
+secrets are being replaced.
+"""
 
 from collections.abc import Sequence
 from typing import Literal

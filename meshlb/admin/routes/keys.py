@@ -1,4 +1,8 @@
-"""The routes about the cluster's secrets. Responses contain only their ids, never a secret."""
+"""The routes about the cluster's secrets. Responses contain only their ids, never a secret.
+
+After an operator has reported the secrets as stolen, a node is in lockdown until they have been
+replaced. Most of these routes are refused meanwhile.
+"""
 
 import re
 from collections.abc import Sequence
@@ -53,7 +57,8 @@ async def _install(call: Call) -> KeyStep:
 )
 async def _use(call: Call) -> KeyStep:
     """Make all members encrypt with a secret."""
-    key_id, body = _key_id(call.path["key"]), await call.body()
+    key_id = _key_id(call.path["key"])
+    body = await call.body()
     if body.get("use") is not True or not isinstance(body.get("force", False), bool):
         raise bad_request('the body must be {"use": true}, optionally with "force": true')
     return await call.parts.keys.use(key_id, force=body.get("force", False))
@@ -83,8 +88,8 @@ async def _remove(call: Call) -> KeyStep:
 )
 async def _rotate(call: Call) -> KeyStep:
     """Replace all secrets with `secret`, or with a new one; their cookies stay valid."""
-    given = (await call.body()).get("secret")
-    secret = None if given is None else _secret(given)
+    encoded = (await call.body()).get("secret")
+    secret = None if encoded is None else _secret(encoded)
     return await call.parts.keys.rotate(secret, force=call.flag("force"))
 
 
@@ -101,16 +106,18 @@ async def _theft(call: Call) -> TheftView:
     """Reload the files that `meshlb keys rotate --stolen` has written for the new secret."""
     key_id = _key_id(call.path["key"])
     force = call.flag("force")
-    pushing = call.config.pushing
+    pusher = call.config.pushing
     try:
         await call.config.reloader.reload()
     except ConfigError as error:
         message = "the node cannot reload; correct this, and run the command again"
         raise AdminError(422, "faulty_configuration", message, faults=tuple(error.faults)) from None
-    if pushing is not None:  # A push from before the lockdown could still read the new files.
-        await pushing.wait_until_idle()
-    push = None if pushing is None else pushing.common.running.number
-    return await call.parts.keys.theft(key_id, force=force, push=push)
+
+    if pusher is not None:
+        # A configuration push from before the lockdown could still read the new files.
+        await pusher.wait_until_idle()
+    last_push_number = None if pusher is None else pusher.common.running.number
+    return await call.parts.keys.theft(key_id, force=force, push=last_push_number)
 
 
 def _key_id(text: str) -> KeyId:
@@ -122,6 +129,7 @@ def _key_id(text: str) -> KeyId:
 def _secret(text: object) -> ClusterSecret:
     """Return the secret that a request carries; the error does not reveal `text`."""
     try:
+        # Parse it like a secret in the configuration; the folder for relative paths is unused.
         return ClusterSecret(SECRET.read(text, Path()))
     except ValueError:
         message = f"`secret` must be {CLUSTER_SECRET_BYTES} bytes in base64"

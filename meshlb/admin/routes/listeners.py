@@ -1,4 +1,7 @@
-"""The routes that show the listeners, and where they send a request."""
+"""The routes of the admin API that show the listeners, and where they send a request.
+
+A lockdown is the time while stolen cluster secrets are being replaced.
+"""
 
 import dataclasses
 from collections.abc import Sequence
@@ -40,25 +43,30 @@ async def _listeners(call: Call) -> ListenerList:
     match = call.match()
     limit = call.limit()
     plane = serving.plane
-    counted = serving.counters().proxy.listeners
+    counters = serving.counters().proxy.listeners
+    # The outcomes of recent clients, both for each listener and for each of its routes.
     clients = call.monitor.outages.clients.by("listener")
     clients |= call.monitor.outages.clients.by("listener", "route")
+
     views = (
         listener_view(
-            each.model_copy(update={"routes": all_routes(each, plane.settings.sites)}),
-            address=str(plane.addresses.get(each.name, each.bind)),
-            connections=counted[each.name].connections if each.name in counted else 0,
+            # Add the routes that come from Kubernetes (`sites`) to the configured ones.
+            listener.model_copy(update={"routes": all_routes(listener, plane.settings.sites)}),
+            address=str(plane.addresses.get(listener.name, listener.bind)),
+            connections=counters[listener.name].connections if listener.name in counters else 0,
             clients=clients,
             match=match,
             limit=limit,
         )
-        for each in plane.settings.listeners
+        for listener in plane.settings.listeners
     )
     files = [
         CertificateFileView(
-            file=str(each.path), names=each.names, ends=iso_time(each.ends.timestamp())
+            file=str(certificate.path),
+            names=certificate.names,
+            ends=iso_time(certificate.ends.timestamp()),
         )
-        for each in call.config.reloader.dates.lifetimes
+        for certificate in call.config.reloader.dates.lifetimes
     ]
     return {"listeners": [view for view in views if view is not None], "certificate_files": files}
 
@@ -87,12 +95,13 @@ async def _routes(call: Call) -> dict[Literal["routes"], Sequence[RouteView]]:
         routes = call.parts.find_routes(url, client)
     except ValueError as error:
         raise bad_request(f"`url`: {error}") from None
+
     token = token_of(call.request.scope)
     if token is None or token.role is EVERYTHING:
         return {"routes": routes}
-    # A redirect behind a login may have a secret in its query.
+    # Other roles may see no secrets, and a redirect behind a login may have one in its query.
     redacted = [
-        dataclasses.replace(each, location=redact(each.location), action=redact(each.action))
-        for each in routes
+        dataclasses.replace(view, location=redact(view.location), action=redact(view.action))
+        for view in routes
     ]
     return {"routes": redacted}

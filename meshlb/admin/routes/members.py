@@ -1,4 +1,7 @@
-"""The routes about the members of the cluster: present, dead, separated and invited ones."""
+"""The routes that list, forget and invite members of the cluster, and show healed partitions.
+
+A lockdown is the time while stolen cluster secrets are being replaced.
+"""
 
 import sys
 from base64 import b64encode
@@ -48,12 +51,14 @@ async def _forget(call: Call) -> dict[Literal["forgotten"], str]:
     """Treat a dead member as having left, cluster-wide; it loses its vote."""
     mesh = call.mesh
     name = NodeName(call.path["member"])
-    known = {other.name: other.state for other in mesh.members()}
-    if name not in known and name not in mesh.membership.voters:
+    states = {member.name: member.state for member in mesh.members()}
+    # A voter is remembered across restarts, so it may be missing from the members.
+    if name not in states and name not in mesh.membership.voters:
         raise AdminError(404, "unknown_member", f"there is no member {name!r}")
     if not mesh.forget(name):
-        state = known[name].name.lower()
+        state = states[name].name.lower()
         raise AdminError(409, "not_dead", f"{name} is {state}; only a dead member can be forgotten")
+    # The response is to say which nodes have learned that the member has left.
     call.change_query = ChangeQuery(forgotten=name)
     return {"forgotten": name}
 
@@ -85,7 +90,7 @@ async def _heals(call: Call) -> dict[Literal["heals"], Sequence[HealedPartitionV
 @route(
     "GET",
     "/v1/invitation",
-    role=None,
+    role=None,  # Anybody may ask, since the files are encrypted.
     query=[
         Parameter("until", int, "The token's expiry, in seconds since 1970.", is_required=True),
         Parameter("proof", str, "A proof of the token, for the log."),

@@ -1,4 +1,7 @@
-"""The routes about the node that is asked: its state and figures, its drain and its end."""
+"""The routes about the node that gets the request: its status, metrics, drain, upgrade and exit.
+
+A lockdown is the time while stolen cluster secrets are being replaced.
+"""
 
 from collections.abc import Sequence
 from typing import Annotated, Final, Literal
@@ -35,6 +38,7 @@ log = structlog.get_logger()
 @route("GET", "/", role=None, in_lockdown=True)
 async def _dashboard(call: Call) -> Annotated[Response, "text/html"]:
     """Serve the dashboard."""
+    # A listener's `status_page` route adds this header field when it forwards the request.
     page = dashboard.page(is_read_only=READER in call.request.headers)
     headers = {"Content-Security-Policy": dashboard.POLICY, "X-Content-Type-Options": "nosniff"}
     return HTMLResponse(page, headers=headers)
@@ -53,8 +57,9 @@ async def _readyz(call: Call) -> dict[Literal["status"], str] | Response:
     A node is ready once it accepts clients and its table is in sync, unless it leaves its clients
     to fitter nodes.
     """
-    if reason := call.parts.readiness.explain():
+    if reason := call.parts.readiness.explain():  # An empty reason means that it is ready.
         return error_response(503, "not_ready", reason)
+    # A node that is ready may still be degraded, and leave its clients to healthy nodes.
     if reason := call.parts.readiness.why_unfit():
         return error_response(503, "unfit", reason)
     return {"status": "ready"}
@@ -128,10 +133,12 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     When this returns after draining, the floating addresses have moved to other nodes. The node
     stays a member, and still serves clients that connect to it.
     """
-    wanted = (await call.body()).get("state")
-    if wanted not in OWN_STATES:
+    requested = (await call.body()).get("state")
+    if requested not in OWN_STATES:
         raise bad_request('`state` must be one of "up", "draining"')
-    if wanted == "draining":
+
+    # To drain a node is to give its floating addresses (virtual IPs) to other nodes.
+    if requested == "draining":
         if call.parts.addresses.is_upgrading:
             raise AdminError(409, "busy", "the node is being upgraded; repeat this in a moment")
         log.info(
@@ -142,7 +149,7 @@ async def _set_own_state(call: Call) -> dict[Literal["state"], str]:
     elif call.parts.addresses.is_away:
         log.info("this node is no longer draining, by an operator's command")
         call.parts.addresses.come_back()
-    return {"state": wanted}
+    return {"state": requested}
 
 
 @route(
@@ -188,13 +195,16 @@ async def _leave(call: Call) -> Annotated[dict[Literal["leaving"], bool], 202]:
 async def _retire(call: Call) -> Annotated[dict[Literal["forgotten_by"], tuple[str, ...]], 202]:
     """Make this node leave, and the other members end its vote afterwards."""
     mesh = call.mesh
-    away = mesh.membership.voters - {mesh.name, *mesh.others()}
-    if not mesh.is_quorate or (away and cost_of_leaving(mesh.membership)):
+    absent_voters = mesh.membership.voters - {mesh.name, *mesh.others()}
+    # `cost_of_leaving` is a warning if the other live voters have no majority without this node.
+    if not mesh.is_quorate or (absent_voters and cost_of_leaving(mesh.membership)):
         message = "the others would have no majority; start or forget the missing members first"
         raise AdminError(409, "no_majority", message)
-    if not any(each.name in mesh.others() and each.synced for each in mesh.proxies()):
+    if not any(member.name in mesh.others() and member.synced for member in mesh.proxies()):
         message = "no other node has the sessions; to stop this one anyway, use `meshlb leave`"
         raise AdminError(409, "last_node", message)
+
+    # A member that acknowledges this will remove this node from the voters once it has left.
     receipt = await mesh.broadcasts.broadcast(RETIRING, b"")
     if not receipt.acknowledged:
         raise AdminError(

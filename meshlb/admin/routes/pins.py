@@ -1,4 +1,8 @@
-"""The routes that list, explain and delete pins."""
+"""The routes that list, explain and delete pins, the stick table's entries.
+
+The pins of forward proxies' clients are in the pseudo-pool `FORWARD`, whose backends are IP
+addresses. A lockdown is the time while stolen cluster secrets are being replaced.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -49,16 +53,19 @@ async def _pins(call: Call) -> dict[Literal["pins"], Sequence[PinView]]:
     limit = call.limit() or LIMIT_DEFAULT
     if pool == FORWARD and backend is not None and not is_ip(backend):
         raise bad_request(f"in the pool {FORWARD}, `backend` must be an IP address")
-    pools = [None if pool is None else PoolName(pool)]
+
+    pools = [None if pool is None else PoolName(pool)]  # None stands for all pools.
     if pool is not None and pool != FORWARD:
-        found = pool_named(call.serving, pool)
-        pools += [each.name for each in found.partners]
+        configured_pool = pool_named(call.serving, pool)
+        # Its partners share its sessions, so their pins are listed too.
+        pools += [partner.name for partner in configured_pool.partners]
         if backend is not None:
-            backend_named(found, backend)
+            backend_named(configured_pool, backend)  # This raises for an unknown backend.
+
     pins: list[PinView] = []
-    name = None if backend is None else BackendName(backend)
-    for each in pools:
-        pins += await call.parts.pins.search(each, name, limit - len(pins))
+    backend_name = None if backend is None else BackendName(backend)
+    for pool_name in pools:
+        pins += await call.parts.pins.search(pool_name, backend_name, limit - len(pins))
     return {"pins": pins}
 
 
@@ -77,6 +84,7 @@ async def _unpin(call: Call) -> dict[Literal["unpinned"], bool]:
     The error `not_saved` means that the disk has refused the change.
     """
     pool, key = _pool_and_key(call)
+    # Note which pin is removed, so that the other nodes can confirm that theirs is gone.
     if (pin := call.parts.pins.explain(pool, key)) is not None:
         unpinned = (SessionKey(bytes.fromhex(pin.key)),)
         call.change_query = ChangeQuery(unpinned=unpinned, epoch=pin.epoch)
@@ -102,26 +110,31 @@ async def _explain(call: Call) -> Explanation:
     explanation = call.parts.pins.explain(pool, key)
     if explanation is None:
         raise _no_pin(pool)
-    found = call.serving.plane.pools.get(PoolName(explanation.pool))
-    if found is not None and found.has_rooms:
+
+    # A room is a session whose key many clients share.
+    session_pool = call.serving.plane.pools.get(PoolName(explanation.pool))
+    if session_pool is not None and session_pool.has_rooms:
         room = await call.parts.monitor.rooms.view(SessionKey(bytes.fromhex(explanation.key)))
-        # The key may be that of another rule, whose connections nobody counts.
-        if all(rule.is_shared for rule in found.rules) or any(room.connections.values()):
+        # If the pool also has ordinary sticky rules, the key may not be that of a room. Only the
+        # connections of rooms are counted, so it is one if it has any.
+        if all(rule.is_shared for rule in session_pool.rules) or any(room.connections.values()):
             return replace(explanation, room=room)
     return explanation
 
 
 def _pool_and_key(call: Call) -> tuple[PoolName, str]:
+    """Return the pool and the session key that the query names, after checking them."""
     pool = call.query.get("pool")
-    # Clients may send keys that are not UTF-8: such bytes become surrogates.
-    given = parse_qs(call.request.url.query, errors="surrogateescape")
-    key = given.get("key", [""])[-1]
+    # Clients may send keys that are not UTF-8. So parse the query again, in a way that keeps such
+    # bytes as surrogates.
+    raw_query = parse_qs(call.request.url.query, errors="surrogateescape")
+    key = raw_query.get("key", [""])[-1]
     if not pool or not key:
         raise bad_request("`pool` and `key` are required")
     if len(key) > KEY_CHARACTERS_MAX:
         raise bad_request(f"`key` must have at most {KEY_CHARACTERS_MAX} characters")
     if pool != FORWARD:
-        pool_named(call.serving, pool)
+        pool_named(call.serving, pool)  # This raises for an unknown pool.
     return PoolName(pool), key
 
 

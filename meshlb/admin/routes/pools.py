@@ -1,4 +1,9 @@
-"""The routes that show pools, and those that the rollout of a pool needs."""
+"""The routes that show pools, and those that `meshlb rollout` needs.
+
+That command deploys a release backend by backend. It compares the backends' results, and keeps a
+record of its progress in the cluster. A lockdown is the time while stolen cluster secrets are being
+replaced.
+"""
 
 from collections.abc import Sequence
 from typing import TypedDict
@@ -67,8 +72,9 @@ async def _rollout(call: Call) -> RolloutView:
 )
 async def _write_rollout(call: Call) -> RolloutView:
     """Replace the record, unless both `owner` and `revision` differ from the stored ones."""
-    pool, body = call.pool().name, await call.body()
-    are_texts = all(isinstance(each, str) and each.isascii() for each in body.values())
-    if body.keys() != {"owner", "progress", "revision"} or not are_texts or not body["owner"]:
+    pool = call.pool().name
+    body = await call.body()
+    are_all_ascii = all(isinstance(value, str) and value.isascii() for value in body.values())
+    if body.keys() != {"owner", "progress", "revision"} or not are_all_ascii or not body["owner"]:
         raise bad_request("the body must have `owner`, `progress` and `revision`, as ASCII texts")
     return await call.parts.rollouts.write(pool, **body)

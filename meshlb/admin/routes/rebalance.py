@@ -1,4 +1,9 @@
-"""The routes that spread connections over the nodes, and sessions over a pool's backends."""
+"""The routes of `meshlb rebalance`.
+
+`/v1/rebalance` spreads long-lived connections over the nodes, and `/v1/pools/{pool}/rebalance`
+spreads a pool's sessions over its backends. A lockdown is the time while stolen cluster secrets are
+being replaced.
+"""
 
 import re
 from typing import Annotated
@@ -48,17 +53,18 @@ async def _begin(call: Call) -> Annotated[RebalanceView, 200, 202]:
         kind = ConnectionKind(body.pop("kind", ConnectionKind.WEBSOCKETS))
     except ValueError:
         raise bad_request(f"`kind` must be one of {', '.join(ConnectionKind)}") from None
-    if body:  # A misspelt `dry_run` must not close anything.
+    if body:  # Refuse unknown fields, since a misspelt `dry_run` must not close anything.
         raise bad_request("the body may only have `kind`, `rate`, `force` and `dry_run`")
     if rate is not None and not (type(rate) is int and 1 <= rate <= RATE_MAX):
         raise bad_request(f"`rate` must be a number from 1 to {RATE_MAX}")
     if not (isinstance(force, bool) and isinstance(dry_run, bool)):
         raise bad_request("`force` and `dry_run` must be `true` or `false`")
-    begun = await call.parts.rebalance.begin(
+
+    view = await call.parts.rebalance.begin(
         kind=kind, rate=rate, is_forced=force, is_dry_run=dry_run
     )
-    call.status = 202 if begun.state == "running" else 200
-    return begun
+    call.status = 202 if view.state == "running" else 200
+    return view
 
 
 @route(
@@ -109,13 +115,15 @@ async def _step(call: Call) -> PoolStepView:
     changes = body.pop("changes", None)
     after = body.pop("after", "")
     limit = body.pop("limit", None)
+
     if body:
         raise bad_request("the body may only have `changes`, `after` and `limit`")
-    if not isinstance(changes, dict) or not all(type(each) is int for each in changes.values()):
+    if not isinstance(changes, dict) or not all(type(change) is int for change in changes.values()):
         raise bad_request("`changes` must map backends to whole numbers, as in the plan")
     if not (isinstance(after, str) and re.fullmatch("|[0-9a-f]{32}", after)):
         raise bad_request("`after` must be empty, or the value that the last step has returned")
     if not (type(limit) is int and 1 <= limit <= KEYS_MAX):
         raise bad_request(f"`limit` must be a number from 1 to {KEYS_MAX}")
-    key = SessionKey(bytes.fromhex(after)) or None
-    return await call.parts.pool_rebalance.step(call.pool(), changes, key, limit)
+
+    after_key = SessionKey(bytes.fromhex(after)) or None  # None starts at the table's beginning.
+    return await call.parts.pool_rebalance.step(call.pool(), changes, after_key, limit)

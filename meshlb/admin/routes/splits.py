@@ -1,4 +1,9 @@
-"""The routes that show splits and set their weights."""
+"""The routes that show splits and set their weights.
+
+A split divides the new sessions of a listener's route between pools, for example for a canary
+release. The API calls an operator's override of the weights an order. A lockdown is the time while
+stolen cluster secrets are being replaced.
+"""
 
 from collections.abc import Sequence
 from typing import Literal
@@ -47,7 +52,8 @@ async def _set_split(call: Call) -> SplitOrder:
     body = await call.body()
     weights = body.pop("weights", None)
     move = body.pop("move", False)
-    if body or not isinstance(move, bool):  # A misspelt `move` must not pass for a rollback.
+    # Refuse unknown fields, or a request with a misspelt `move` would succeed and move no session.
+    if body or not isinstance(move, bool):
         raise bad_request("the body may only have `weights`, and `move` as `true` or `false`")
     receipt = await call.parts.splits.set(call.path["split"], weights, moves_sessions=move)
     return _changed(call, receipt)
@@ -67,6 +73,7 @@ async def _reset_split(call: Call) -> SplitOrder:
 
 
 def _changed(call: Call, receipt: Receipt) -> SplitOrder:
+    """Return the state of the split in the path, and the members that have got its change."""
     name = call.path["split"]
-    splits = tuple(each for each in call.parts.splits.all() if each.name == name)
+    splits = tuple(split for split in call.parts.splits.all() if split.name == name)
     return {"split": name, "splits": splits, **receipt_view(receipt)}

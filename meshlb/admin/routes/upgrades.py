@@ -1,4 +1,7 @@
-"""The routes through which one node upgrades the other members."""
+"""The routes through which one node checks and upgrades the other members.
+
+In an upgrade, a node starts the installed program, and that new process takes the node over.
+"""
 
 from typing import Literal
 
@@ -30,12 +33,14 @@ Members = dict[Literal["upgrades"], list[MemberUpgradeView]]
 async def _upgrades(call: Call) -> Members:
     """Ask all members, including witnesses, whether they are ready for an upgrade."""
     release = call.query.get("release", "")
+    # `UNKNOWN_TO` maps versions, such as "0.4.1", to the options that they do not have.
     if release and release not in UNKNOWN_TO:
         raise bad_request(
             f"files can be checked for {', '.join(UNKNOWN_TO)}; for another release, run its own"
             " `meshlb check`"
         )
-    return await _ask(call, UpgradeQuery(call.flag("check") or bool(release), release))
+    should_check = call.flag("check") or bool(release)
+    return await _ask(call, UpgradeQuery(should_check, release))
 
 
 @route(
@@ -52,7 +57,7 @@ async def _upgrade_member(call: Call) -> Members:
     pid = whole_number(call.query.get("pid", ""), at_least=1, at_most=2**31)
     if pid is None:
         raise bad_request("`pid` must be the member's process, as `/v1/upgrades` shows it")
-    features = {m.name: m.versions.features for m in call.mesh.members()}
+    features = {member.name: member.versions.features for member in call.mesh.members()}
     if Feature.UPGRADES not in features.get(name, ()):
         message = f"{name} is not a member, or its release is too old: run `meshlb upgrade` there"
         raise AdminError(409, "not_upgraded", message)
@@ -60,17 +65,23 @@ async def _upgrade_member(call: Call) -> Members:
 
 
 async def _ask(call: Call, upgrade_query: UpgradeQuery) -> Members:
+    """Send `upgrade_query` to all members; list each with its report, or why it has sent none."""
     parts = call.parts
     mesh = call.mesh
-    reports, voters = await parts.upgrades_on_request.ask(upgrade_query), mesh.membership.voters
+    reports = await parts.upgrades_on_request.ask(upgrade_query)
+
+    # A voter keeps this entry if it has left, or if this node has not seen it.
+    voters = mesh.membership.voters
     views = {name: MemberUpgradeView(name=name, not_ready="it is away") for name in voters}
     for member in mesh.members():
         if member.state is MemberState.LEFT:
             continue
+
+        # The reason is used only if the member has sent no report; empty means that it is ready.
         is_older = Feature.UPGRADES not in member.versions.features
         if member.state is not MemberState.ALIVE:
             reason = f"it is {member.state.name.lower()}"
-        elif is_older:
+        elif is_older:  # Its release cannot answer the query.
             reason = "" if member.synced or member.is_witness else "it is not in sync"
         else:
             reason = SILENT
