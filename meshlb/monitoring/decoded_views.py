@@ -1,11 +1,13 @@
 """Turns the JSON of the admin API back into views, so that mypy checks what commands read.
 
-The answer may come from another release. Unknown fields are ignored. A field that the answer lacks
-gets its default, or else the empty value of its type: a node of 0.2.0 has no `splits`, for example.
-Where that difference matters, the view derives from `KeepsJson`.
+A view is a dataclass of `meshlb.views` that describes a response. The response may come from
+another release, so unknown fields are ignored. A missing field gets its default, or else the empty
+value of its type: a node of 0.2.0 sends no `splits`, for example. If a command has to tell a
+missing field from an empty one, the view derives from `KeepsJson`, which keeps the original JSON.
 
-The exception is the top level of an `ApiResponse`: there, a missing field without a default is
-taken to mean that the peer is not meshlb. So a new field of such a view needs a default.
+The exception is the top level of a response, which the API client wraps in an `ApiResponse`. That
+dict raises an error for a missing key, taking it to mean that the server is not meshlb. So a new
+field of a top-level view needs a default.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -27,46 +29,52 @@ def decode(view: type[V], sent: Mapping[str, Any]) -> V:
 
 def decode_each(view: type[V], sent: Iterable[Mapping[str, Any]]) -> list[V]:
     """Return the objects of a JSON array as instances of `view`."""
-    return [decode(view, each) for each in sent]
+    return [decode(view, json_object) for json_object in sent]
 
 
 def _new_decoder(hint: Any) -> Callable[[Any], Any]:
     origin = get_origin(hint)
-    parts = get_args(hint)
-    if origin is UnionType:  # Views have only `X | None`.
-        return lambda sent: None if sent is None else _decoder(parts[0])(sent)
+    type_args = get_args(hint)
+    if origin is UnionType:  # The only unions in views are `X | None`.
+        return lambda value: None if value is None else _decoder(type_args[0])(value)
     if origin is tuple:
-        return lambda sent: tuple(map(_decoder(parts[0]), sent or ()))
+        return lambda array: tuple(map(_decoder(type_args[0]), array or ()))
     if origin in (dict, Mapping):
-        return lambda sent: {key: _decoder(parts[1])(each) for key, each in (sent or {}).items()}
+        return lambda mapping: {
+            key: _decoder(type_args[1])(value) for key, value in (mapping or {}).items()
+        }
     if is_dataclass(hint):
         return _view_decoder(hint)
-    if isinstance(hint, EnumType):  # A state of a later release stays a string.
-        known = {str(each): each for each in cast("Any", hint)}
-        return lambda sent: known.get(sent, sent or "")
-    return lambda sent: hint() if sent is None and hint is not Any else sent
+    if isinstance(hint, EnumType):  # A value that only a later release defines stays a string.
+        enum_members = {str(member): member for member in cast("Any", hint)}
+        return lambda value: enum_members.get(value, value or "")
+    # The rest are scalars. Calling their type gives its empty value, such as 0 or "".
+    return lambda value: hint() if value is None and hint is not Any else value
 
 
 _decoder: Callable[[Any], Callable[[Any], Any]] = cache(_new_decoder)
 
 
 def _view_decoder(view: Any) -> Callable[[Any], Any]:
-    decoders = {each.name: _decoder(each.type) for each in fields(view)}
-    required = {it.name for it in fields(view) if it.default is it.default_factory is MISSING}
+    decoders = {field.name: _decoder(field.type) for field in fields(view)}
+    required = {
+        field.name for field in fields(view) if field.default is field.default_factory is MISSING
+    }
 
     def decode_view(sent: Any) -> Any:
-        given = {} if sent is None else sent
+        json_object = {} if sent is None else sent
         values = {}
         for name, decoder in decoders.items():
-            if name in given or name in required:
+            if name in json_object or name in required:
                 try:
-                    value = given[name]  # Not `get`: `ApiResponse` must see a missing field.
+                    # Unlike `get`, indexing lets an `ApiResponse` raise its own error.
+                    value = json_object[name]
                 except KeyError:
                     value = None
                 values[name] = decoder(value)
-        made = view(**values)
-        if isinstance(made, KeepsJson):
-            made.json = given
-        return made
+        instance = view(**values)
+        if isinstance(instance, KeepsJson):
+            instance.json = json_object
+        return instance
 
     return decode_view

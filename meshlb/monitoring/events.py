@@ -1,7 +1,8 @@
-"""The recent events of a node as operators read them: a sentence and a subject for each.
+"""Turns a node's recent log events into sentences for operators.
 
-Events are log entries that `meshlb.logs.recent_events` keeps. "backend is up" becomes "Backend web1
-of pool app is up". An event that is not in `WORDINGS` is shown with its logged text and fields.
+`meshlb.logs.recent_events` keeps the log entries. The entry "backend is up" becomes the sentence
+"Backend web1 of pool app is up", with the subject (category) "backend". An event that is not in
+`WORDINGS` is shown with its logged text and fields.
 """
 
 import contextlib
@@ -14,19 +15,25 @@ from meshlb.logs.recent_events import LoggedEvent
 from meshlb.views import EventView, iso_time
 
 REPLAY_S: Final = 2.0
-"""An override that is logged this long after it was set is a replay, as after a restart."""
+"""An override that is logged this long after it was set is a replay, as after a restart.
+
+An override is a backend state, weight, split or mute that an operator has set at run time.
+"""
 
 REJOINING: Final = ("node started", "member changed", "this node is in the majority")
+"""The events that the new process of an upgrade logs, although the node has never been away."""
 
 
 class Wording(NamedTuple):
     """How one kind of log event is shown."""
 
     subject: str
+    """The category of the event, such as "backend" or "upgrade"."""
     sentence: str | Callable[[Mapping[str, Any]], str]
-    """A template with the names of fields in braces, or a function of the fields that gives one."""
+    """A template with field names in braces, or a function that picks one from the fields."""
 
 
+# Each of these functions returns a template, whose braces `_view` fills in with the event's fields.
 def _member_changed(fields: Mapping[str, Any]) -> str:
     match fields["state"], fields["previous"]:
         case "alive", None:
@@ -49,12 +56,12 @@ def _request_failed(fields: Mapping[str, Any]) -> str:
 
 def _state_set(fields: Mapping[str, Any]) -> str:
     backend = "backend {backend} of pool {pool}"
-    done = {
+    actions = {
         "draining": f"drained {backend}",
         "maintenance": f"put {backend} into maintenance",
         "up": f"let {backend} serve again",
     }
-    return f"An operator at {{by}} {done[fields['state']]}"
+    return f"An operator at {{by}} {actions[fields['state']]}"
 
 
 def _weight_set(fields: Mapping[str, Any]) -> str:
@@ -66,13 +73,16 @@ def _weight_set(fields: Mapping[str, Any]) -> str:
 def _split_set(fields: Mapping[str, Any]) -> str:
     if fields["weights"] is None:
         return "An operator at {by} reset the split {split}"
-    moves = ", and moved the sessions of pools with weight 0" if fields["moves_sessions"] else ""
-    return "An operator at {by} split new sessions by {weights}" + moves
+    moves_clause = (
+        ", and moved the sessions of pools with weight 0" if fields["moves_sessions"] else ""
+    )
+    return "An operator at {by} split new sessions by {weights}" + moves_clause
 
 
 def _order_given(fields: Mapping[str, Any]) -> str:
-    claim = " (unverified: the caller claims to be {claims})" if fields["claims"] else ""
-    return "Admin request by {by} at {at_node}: {order}" + claim
+    """Return the template for an audit entry, whose field `order` describes the admin request."""
+    identity_clause = " (unverified: the caller claims to be {claims})" if fields["claims"] else ""
+    return "Admin request by {by} at {at_node}: {order}" + identity_clause
 
 
 WORDINGS: Final = {
@@ -158,7 +168,7 @@ WORDINGS: Final = {
     ),
     "node started": Wording("node", "Node {node} started"),
 }
-"""The wording by the text of the log event."""
+"""The wording of each known event, by its log message."""
 
 SUBJECTS: Final = {
     "operator": "operator",
@@ -171,13 +181,13 @@ SUBJECTS: Final = {
     "Ingress": "configuration",
     "Gateway": "configuration",
 }
-"""The subject of any other event, by the first of these words that is in its text."""
+"""The subject of an event that is not in `WORDINGS`, by the first of these words in its message."""
 
 
 def event_views(events: Iterable[LoggedEvent], match: str, limit: int) -> list[EventView]:
     """Return the latest `limit` events whose subject or sentence contains `match`, oldest first."""
-    news = sorted(_without_replays(_without_rejoining(events)), key=lambda each: each.at)
-    views = map(_view, reversed(news))
+    chronological = sorted(_without_replays(_without_rejoining(events)), key=lambda event: event.at)
+    views = map(_view, reversed(chronological))
     matching = (view for view in views if match in f"{view.subject}\n{view.text}".lower())
     return list(islice(matching, limit))[::-1]
 
@@ -185,48 +195,59 @@ def event_views(events: Iterable[LoggedEvent], match: str, limit: int) -> list[E
 def _without_rejoining(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
     """Skip the start and rejoin events that the new process of an upgrade logs."""
     is_upgrading = False
-    for logged in events:
-        if logged.event.startswith("upgrade"):
-            is_upgrading = logged.event == "upgrade: the new program is there"
-        is_first_sight = logged.level == "info" and logged.fields.get("previous") is None
-        if not (is_upgrading and logged.event in REJOINING and is_first_sight):
-            yield logged
+    for entry in events:
+        # An upgrade lasts from this message to its next one, which reports success or failure.
+        if entry.event.startswith("upgrade"):
+            is_upgrading = entry.event == "upgrade: the new program is there"
+        # A warning, or a member's change from a `previous` state, is news even during an upgrade.
+        is_initial_state = entry.level == "info" and entry.fields.get("previous") is None
+        if not (is_upgrading and entry.event in REJOINING and is_initial_state):
+            yield entry
 
 
 def _without_replays(events: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
-    """Yield each override once, at the time that it was set: every start logs it again."""
+    """Yield the events, dropping repeated log entries of the same operator's override.
+
+    Every start logs the overrides in force again. If only such a replay is left, it is dated back
+    to when the override was set, which is in its field `at`.
+    """
     seen = set()
-    for logged in events:
+    for entry in events:
         try:
-            set_at = datetime.fromisoformat(logged.fields["at"]).timestamp()
+            set_at = datetime.fromisoformat(entry.fields["at"]).timestamp()
         except (KeyError, TypeError, ValueError):
-            yield logged
+            # Without a time in `at`, the event is not about an override.
+            yield entry
             continue
-        override = logged.event, repr(logged.fields)
-        if logged.at - set_at < REPLAY_S:
-            yield logged
+        override = entry.event, repr(entry.fields)
+        if entry.at - set_at < REPLAY_S:
+            yield entry
         elif override not in seen:
-            yield logged._replace(at=set_at)
+            yield entry._replace(at=set_at)
         seen.add(override)
 
 
-def _view(logged: LoggedEvent) -> EventView:
-    shown = {name: _shown(value) for name, value in logged.fields.items()}
-    subject = next((each for word, each in SUBJECTS.items() if word in logged.event), "node")
-    listed = "; ".join(f"{name}: {value}" for name, value in shown.items())
-    text = logged.event[:1].upper() + logged.event[1:] + (f" ({listed})" if listed else "")
-    if logged.event in WORDINGS:
-        subject, sentence = WORDINGS[logged.event]
+def _view(entry: LoggedEvent) -> EventView:
+    field_texts = {name: _shown(value) for name, value in entry.fields.items()}
+
+    # Begin with the generic form, which is the log message followed by its fields.
+    subject = next((category for word, category in SUBJECTS.items() if word in entry.event), "node")
+    field_list = "; ".join(f"{name}: {value}" for name, value in field_texts.items())
+    text = entry.event[:1].upper() + entry.event[1:] + (f" ({field_list})" if field_list else "")
+
+    if entry.event in WORDINGS:
+        subject, sentence = WORDINGS[entry.event]
         # A process of another release may have logged the event with other fields.
         with contextlib.suppress(KeyError):
-            text = (sentence(logged.fields) if callable(sentence) else sentence).format_map(shown)
+            template = sentence(entry.fields) if callable(sentence) else sentence
+            text = template.format_map(field_texts)
     return EventView(
-        at=iso_time(logged.at),
-        level=logged.level,
+        at=iso_time(entry.at),
+        level=entry.level,
         subject=subject,
         text=text,
-        event=logged.event,
-        fields=logged.fields,
+        event=entry.event,
+        fields=entry.fields,
     )
 
 

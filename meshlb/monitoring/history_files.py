@@ -1,4 +1,7 @@
-"""Saves events and similar history in `data_dir`. A damaged or unwritable file stops no node."""
+"""Saves recent events and similar history in `data_dir`, so that they survive a restart.
+
+A damaged or unwritable file does not stop the node, which continues without that history.
+"""
 
 import contextlib
 import json
@@ -23,7 +26,7 @@ SAVE_EVERY_S: Final = 1.0
 """How often new events are saved; a killed node loses the unsaved ones."""
 
 BYTES_PER_S_MAX: Final = 4_096
-"""How fast events are written in the long run, so that a flapping backend wears out no flash."""
+"""The long-term write rate for events, so that a flapping backend cannot wear out flash storage."""
 
 BURST_BYTES: Final = 1 << 20
 """How much may be written before that limit applies."""
@@ -32,14 +35,14 @@ log = structlog.get_logger()
 
 
 class HistoryFile:
-    """A list of rows as JSON, compressed by zlib, whose checksum reveals damage."""
+    """A file with a list of rows as JSON, compressed by zlib, whose checksum reveals damage."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._saved: Sequence[object] = []
 
     def load(self) -> list[Any]:
-        """Return the rows; none if the file is missing or damaged."""
+        """Return the rows, or an empty list if the file is missing or damaged."""
         try:
             content = read_private(self._path)
             return [] if content is None else list(json.loads(zlib.decompress(content)))
@@ -55,7 +58,10 @@ class HistoryFile:
         return 0
 
     def write(self, rows: Sequence[object], *, is_durable: bool = False) -> int:
-        """Write `rows`, and return the bytes written; 0 if the disk refuses them."""
+        """Write `rows`, blocking the caller; return the bytes written, or 0 if that has failed.
+
+        With `is_durable`, the file is also synced to the disk.
+        """
         content = zlib.compress(json.dumps(rows).encode())
         try:
             write_private(self._path, content, is_durable=is_durable)
@@ -67,25 +73,25 @@ class HistoryFile:
 
 def restore_events(data_dir: Path) -> None:
     """Add the events from before a restart to the recent ones."""
-    with contextlib.suppress(TypeError):
+    with contextlib.suppress(TypeError):  # The rows do not have the form of events.
         recent.inherit(HistoryFile(data_dir / EVENTS_FILE).load())
 
 
 async def keep_events(data_dir: Path) -> None:
     """Save the recent events when there are new ones, and when cancelled."""
     file = HistoryFile(data_dir / EVENTS_FILE)
-    saved = 0
-    allowed_bytes = float(BURST_BYTES)
+    added_at_last_save = 0  # The value of `recent.added`, a running count, at the last save.
+    allowed_bytes = float(BURST_BYTES)  # A token bucket, which each poll of `may_save` refills.
 
     def may_save() -> bool:
         nonlocal allowed_bytes
         allowed_bytes = min(BURST_BYTES, allowed_bytes + BYTES_PER_S_MAX * SAVE_EVERY_S)
-        return recent.added != saved and allowed_bytes > 0
+        return recent.added != added_at_last_save and allowed_bytes > 0
 
     try:
         while True:
             await alarms.until(may_save, SAVE_EVERY_S)
-            saved = recent.added
+            added_at_last_save = recent.added
             allowed_bytes -= await file.save(recent.all())
     finally:
         file.write(recent.all())

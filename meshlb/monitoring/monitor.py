@@ -1,6 +1,7 @@
-"""Watches a running node: collects its figures, looks for findings, and runs the webhook.
+"""Runs the monitoring of a node: collects statistics, looks for problems, and runs the webhook.
 
-Findings are updated every few seconds, even without an admin API, and for each status request.
+A detected problem is called a finding. Findings are updated every few seconds, even without an
+admin API, and also for each status request.
 """
 
 import time
@@ -43,18 +44,24 @@ class Monitor:
     """The monitoring components of a node; they are rebuilt whenever it rejoins the cluster."""
 
     own: StatusSources
+    """The parts of this node from which its status is read."""
     state: MonitoringState
+    """The state that is handed over to the next process in an upgrade."""
     serves: trio.Event
+    """An event that is set once the node accepts clients."""
     cluster_findings: ClusterFindings
     health: Health
+    """The component that applies the monitoring rules to this node."""
     webhook: Webhook
     outages: OutageWatch
     traffic: Traffic
     cluster_traffic: ClusterTraffic
     details: MemberDetails
     rooms: RoomSurvey
+    """The query for where the clients of a room (a shared session key) are connected."""
     sessions: SessionFigures
     rule_checks: RuleChecks
+    """The checks that look for faulty sticky rules, such as a wrong cookie name."""
     pools: PoolViews
     members: Callable[[], tuple[MemberView, ...]]
     metrics: Callable[[], Iterator[Metric]]
@@ -62,6 +69,7 @@ class Monitor:
     async def run(self) -> None:
         """Collect statistics and states that are observed over time, until cancelled."""
         async with trio.open_nursery() as nursery:
+            # `keep_running` logs a task's exception under the given name, and restarts the task.
             nursery.start_soon(
                 keep_running, "checks of floating addresses", self.own.address_watch.run
             )
@@ -77,23 +85,28 @@ class Monitor:
         """Update the findings periodically, for other members, the metric and the subscribers."""
         with trio.move_on_after(EVALUATE_EVERY_S):
             await self.serves.wait()
+
         while True:
             with self._keeping_findings():
                 states = PoolStates()
-                for pools in portions(self.own.serving.plane.pools.values()):
-                    self.pools.scan(pools, states)
+                # There may be thousands of pools, so clients are served between batches.
+                for batch in portions(self.own.serving.plane.pools.values()):
+                    self.pools.scan(batch, states)
                     await trio.lowlevel.checkpoint()
-                states.keep_only(self.own.serving.plane.pools)
+                states.keep_only(self.own.serving.plane.pools)  # A reload may have removed some.
                 with Contained("checks of stickiness"):
                     self._check_stickiness()
                 self._evaluate(states)
             self.cluster_findings.publish()
+
+            # Sleep until the next evaluation, which is aligned with the process's other timers, or
+            # until the webhook has a finding to post.
             with trio.move_on_at(next_tick(trio.current_time() + EVALUATE_EVERY_S - TICK_S)):
                 await keep_running("notifications", self.webhook.wait_for_news)
 
     @contextmanager
     def _keeping_findings(self) -> Iterator[None]:
-        """Contain a failure of the block, and mark the findings as outdated."""
+        """Catch and log an exception of the block, and mark the existing findings as outdated."""
         try:
             yield
         except Exception:
@@ -101,36 +114,44 @@ class Monitor:
             self.cluster_findings.report_failure()
 
     def _check_stickiness(self) -> None:
+        """Look for faulty sticky rules in sampled requests, and broadcast the session counts."""
         plane = self.own.serving.plane
         now = time.monotonic()
         self.rule_checks.step(plane.samples.take(), plane.pools, now)
-        if suspicious := self.rule_checks.suspicious(now):
-            self.own.serving.sample_more(suspicious)
-        self.state.rule_faults = self.rule_checks.pack()
+        if suspicious_pools := self.rule_checks.suspicious(now):
+            self.own.serving.sample_more(suspicious_pools)
+        self.state.rule_faults = self.rule_checks.pack()  # Keep them ready for an upgrade.
         if any(pool.rules for pool in plane.pools.values()):
             self.sessions.step(now)
 
     def _evaluate(self, states: PoolStates | None = None) -> StatusView:
-        """Bring this node's findings up to date, and return the facts that they come from."""
+        """Update this node's findings, and return the status from which they were derived.
+
+        Args:
+            states: the result of a scan of all pools; if it is None, they are scanned now.
+        """
         if states is None:
-            self.pools.scan(self.own.serving.plane.pools.values(), states := PoolStates())
-        unserved = unserved_at(self.own, self.traffic)
-        facts = status_view(self.own, states, unserved)
+            states = PoolStates()
+            self.pools.scan(self.own.serving.plane.pools.values(), states)
+        unserved_at_node = unserved_at(self.own, self.traffic)
+        status = status_view(self.own, states, unserved_at_node)
         with self._keeping_findings():
-            every = [*unserved, *states.unserved.values()]
+            all_unserved = [*unserved_at_node, *states.unserved.values()]
             self.cluster_findings.report(
-                self.health.findings(facts, self.members(), every, states.degraded_pools)
+                self.health.findings(status, self.members(), all_unserved, states.degraded_pools)
             )
-        return facts
+        return status
 
     def status(self) -> StatusView:
         """Return an overview of the node, with what is wrong in the cluster."""
-        facts = self._evaluate()
-        found = self.cluster_findings.current()
+        node_status = self._evaluate()
+        findings = self.cluster_findings.current()
         return replace(
-            facts,
-            findings=tuple(it.view() for it in limited(f for f in found if not f.is_muted)),
-            muted=tuple(it.view() for it in limited(f for f in found if f.is_muted)),
+            node_status,
+            findings=tuple(
+                finding.view() for finding in limited(f for f in findings if not f.is_muted)
+            ),
+            muted=tuple(finding.view() for finding in limited(f for f in findings if f.is_muted)),
             unreported=self.cluster_findings.unreported(),
             internal_errors=tuple(map(_bug_view, bugs.all())),
         )
@@ -139,7 +160,7 @@ class Monitor:
         """Return all findings of the cluster, also the muted ones."""
         with self._keeping_findings():
             self._evaluate()
-        return [each.view() for each in self.cluster_findings.current()]
+        return [finding.view() for finding in self.cluster_findings.current()]
 
     def events(self, match: str, limit: int) -> list[EventView]:
         """Return the latest `limit` events that contain `match`, oldest first."""
@@ -147,6 +168,7 @@ class Monitor:
 
 
 def _bug_view(bug: Bug) -> InternalErrorView:
+    # Convert from the monotonic clock to the wall clock.
     last_at = iso_time(time.time() - (time.monotonic() - bug.last_at))
     return InternalErrorView(
         part=bug.part, error=bug.error, frames=bug.frames, times=bug.times, last_at=last_at

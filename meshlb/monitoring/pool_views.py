@@ -1,6 +1,6 @@
-"""The pools of a running node and their backends, as operators see them.
+"""Describes a running node's pools and their backends for the admin API.
 
-Changes nothing, and asks no other node.
+This module only reads what the node already knows: it changes nothing, and asks no other node.
 """
 
 import time
@@ -75,19 +75,25 @@ class PoolViews:
         return self._views_of(first_pools(matching, limit, failing), with_loads=True), len(matching)
 
     def _views_of(self, pools: Collection[Pool], *, with_loads: bool) -> tuple[PoolView, ...]:
-        counts, covered = self._store.counts(), covered_pools(plane := self._serving.plane)
+        # Without `with_loads`, most cluster-wide figures are left empty, as `scan` needs none.
+        plane = self._serving.plane
+        pins, with_fallback = self._store.counts(), covered_pools(plane)
         loads = self.usage.everywhere() if with_loads else {}
-        lately, waiting = self._traffic.answers.everywhere(), self._serving.backend_counts.waiting()
+        response_stats = self._traffic.answers.everywhere()
+        waiting = self._serving.backend_counts.waiting()
         protocols = protocols_by_pool(plane.settings.listeners)
         failing = failing_backends(self._cluster_findings.current() if with_loads else ())
-        of_pool = self._outages.clients.by("pool") if with_loads else {}
-        of_backend = self._outages.clients.by("pool", "backend") if with_loads else {}
+        pool_clients = self._outages.clients.by("pool") if with_loads else {}
+        backend_clients = self._outages.clients.by("pool", "backend") if with_loads else {}
         sessions = self._sessions.views(pools) if with_loads else {}
 
         def view(pool: Pool) -> PoolView:
-            why, reserve = failing.get(pool.name, {}), pool.reserve()
-            tier = pool.chooser.balancer.first[0]
-            kept = {each.configured_backend for each in kept_by_panic(pool) if each.healthy}
+            # A backend in reserve is up, but gets no new sessions: it is a backup, for example.
+            reserve = pool.reserve()
+            # Backups have numbered tiers. This is the tier that gets new sessions now.
+            active_tier = pool.chooser.balancer.first[0]
+            # In panic mode, too many checks fail, so backends stay up although they fail theirs.
+            in_panic = {kept.configured_backend for kept in kept_by_panic(pool) if kept.healthy}
             backends = tuple(
                 BackendView(
                     name=backend.name,
@@ -100,35 +106,38 @@ class PoolViews:
                     waiting=waiting.get((pool.name, backend.name), 0),
                     waiting_elsewhere=backend.waiting_elsewhere,
                     cluster=loads[pool.name, backend.name] if with_loads else ClusterLoadView(),
-                    pins=sum(counts.get((p, backend.name), 0) for p in pool.group or [pool.name]),
+                    # The pools of a group share their sessions, so the pins of all of them count.
+                    pins=sum(pins.get((p, backend.name), 0) for p in pool.group or [pool.name]),
                     reason=_reason(pool, backend),
-                    failing=why.get(backend.name, ""),
+                    failing=failing.get(pool.name, {}).get(backend.name, ""),
                     standby=backend.is_standby,
                     reserve=reserve.get(backend.name, ""),
-                    order=self._override(pool.name, backend.name),
+                    order=self._override(pool.name, backend.name),  # The API's name for it.
                     configured_weight=backend.configured_weight,
-                    warmth=backend.warmth,
-                    in_panic=backend in kept,
-                    is_idle_backup=backend.name in reserve and backend.precedence[0] > tier,
+                    warmth=backend.warmth,  # The progress of slow start.
+                    in_panic=backend in in_panic,
+                    is_idle_backup=backend.name in reserve and backend.precedence[0] > active_tier,
                     weight_override=self._weight_override(pool.name, backend.name),
                     endpoints=tuple(endpoint.ip for endpoint in backend.endpoints),
-                    clients=of_backend.get((pool.name, backend.name)),
-                    **_answers(lately.get((pool.name, backend.name))),
+                    clients=backend_clients.get((pool.name, backend.name)),
+                    **_answers(response_stats.get((pool.name, backend.name))),
                 )
                 for backend in pool.backends.values()
             )
-            discovery, used_by = discovery_view(plane, pool), protocols.get(pool.name, ())
-            unserved = why_pool(pool.name, pool.settings, backends, discovery, used_by)
+
+            discovery, client_protocols = discovery_view(plane, pool), protocols.get(pool.name, ())
+            unserved = why_pool(pool.name, pool.settings, backends, discovery, client_protocols)
             return PoolView(
                 name=pool.name,
                 balance=pool.settings.balance,
-                clients=of_pool.get((pool.name,)),
+                clients=pool_clients.get((pool.name,)),
                 sessions=sessions.get(pool.name),
                 slow_start_s=pool.settings.slow_start_s or None,
                 backends=backends,
                 max_connections=pool.settings.max_connections,
                 discovery=discovery,
-                unserved=unserved.sentence if unserved and pool.name not in covered else "",
+                # An unavailable pool is harmless if other pools of its split serve its clients.
+                unserved=unserved.sentence if unserved and pool.name not in with_fallback else "",
                 has_rooms=pool.has_rooms,
                 cookie_ttl_s=next((r.ttl_s for r in pool.rules if r.by is StickyBy.COOKIE), None),
             )
@@ -137,20 +146,25 @@ class PoolViews:
 
     def scan(self, pools: Collection[Pool], states: PoolStates) -> None:
         """Add the backends' states of `pools` to `states`, and why any pool cannot serve."""
-        states.add(pools, covered := covered_pools(self._serving.plane))
-        suspects = [
+        pools_with_fallback = covered_pools(self._serving.plane)
+        states.add(pools, pools_with_fallback)
+
+        # Views are built only for pools that may be full, or whose backends take no new sessions.
+        at_risk = [
             pool
             for pool in pools
             if pool.settings.max_connections is not None
             or not any(backend.accepts_new for backend in pool.backends.values())
         ]
-        views = self._views_of(suspects, with_loads=False) if suspects else ()
-        protocols = protocols_by_pool(self._serving.plane.settings.listeners) if suspects else {}
-        for pool, view in zip(suspects, views, strict=True):
-            used_by = protocols.get(pool.name, ())
-            found = why_pool(pool.name, pool.settings, view.backends, view.discovery, used_by)
-            if found and pool.name not in covered:
-                states.unserved[pool.name] = found
+        views = self._views_of(at_risk, with_loads=False) if at_risk else ()
+        protocols = protocols_by_pool(self._serving.plane.settings.listeners) if at_risk else {}
+        for pool, view in zip(at_risk, views, strict=True):
+            listener_protocols = protocols.get(pool.name, ())
+            finding = why_pool(
+                pool.name, pool.settings, view.backends, view.discovery, listener_protocols
+            )
+            if finding and pool.name not in pools_with_fallback:
+                states.unserved[pool.name] = finding
 
     def _override(self, pool: PoolName, backend: BackendName) -> OverrideView | None:
         override = self._mesh.overrides.latest(pool, backend)
@@ -171,14 +185,14 @@ class PoolViews:
 
 def discovery_view(plane: DataPlane, pool: Pool) -> DiscoveryView | None:
     """Return where `pool` finds its backends; None if the configuration lists them."""
-    known = plane.backend_watch.discoverer.of(pool.name)
-    if known is None:
+    discovery = plane.backend_watch.discoverer.of(pool.name)
+    if discovery is None:
         return None
     return DiscoveryView(
-        source=str(known.source),
-        backends=len(pool.found) - len(known.leaving),
-        answered_at=None if known.answered_at is None else iso_time(known.answered_at),
-        reason=known.fault,
+        source=str(discovery.source),
+        backends=len(pool.found) - len(discovery.leaving),
+        answered_at=None if discovery.answered_at is None else iso_time(discovery.answered_at),
+        reason=discovery.fault,
     )
 
 
@@ -192,6 +206,7 @@ def _place(address: Address) -> str:
 def _reason(pool: Pool, backend: Backend) -> str:
     if backend.is_standby:
         return "a healthy standby"
+    # Without discovery, a leaving backend is one that only another node's configuration lists.
     if backend.presence is DnsPresence.LEAVING and pool.settings.discover is None:
         return (
             "configured on another node, but not yet on this one: update and reload this node too"

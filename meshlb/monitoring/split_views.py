@@ -1,7 +1,7 @@
-"""Describes the splits of a node's routes for operators, and finds pools that have a substitute.
+"""Describes a node's traffic splits for the admin API, and finds the pools that have a fallback.
 
-A *split* divides the new sessions of a route among pools by weight, such as 90 to stable and 10 to
-canary. An *override* has the weights that an operator has set at run time instead.
+A split divides the new sessions of a route among pools by weight, such as 90 to stable and 10 to
+canary. An operator can override the configured weights at run time.
 """
 
 from collections import Counter
@@ -27,7 +27,8 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
     splits = plane.route_splits
     overrides = plane.splits.overrides
     routes = _routes_of_splits(plane.settings) if splits else {}
-    pins = Counter[PoolName]()
+
+    pins = Counter[PoolName]()  # The number of stick-table entries of each pool.
     for (pool, backend), count in store.counts().items() if splits else ():
         # A session pinned to an endpoint (one address of a backend) has a pin to the backend too.
         pins[pool] += 0 if is_endpoint(backend) else count
@@ -35,12 +36,15 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
     def view(weights: PoolWeights, pools: Iterable[SplitPoolView]) -> SplitView:
         name = weights.name
         override = None
-        if name in overrides and (made := mesh.overrides.setting(SPLIT, name, "")):
-            override = SplitOverrideView(by=made.by, at=iso_time(made.stamp_ms / 1000))
-        places = tuple(routes.get(weights, ()))
-        return SplitView(name=name, routes=places, override=override, pools=tuple(pools))
+        # The replicated record says who has set the override, and when. A split's record has only
+        # one name, so the second one, which would be a backend's, is empty.
+        if name in overrides and (record := mesh.overrides.setting(SPLIT, name, "")):
+            override = SplitOverrideView(by=record.by, at=iso_time(record.stamp_ms / 1000))
+        route_labels = tuple(routes.get(weights, ()))
+        return SplitView(name=name, routes=route_labels, override=override, pools=tuple(pools))
 
     views = {weights: view(weights, _pools(split, pins)) for weights, split in splits.items()}
+    # Add the overrides of splits that no route has any more.
     for name in sorted(overrides.keys() - {split.name for split in splits.values()}):
         weights = PoolWeights(overrides[name].weights.items())
         views[weights] = view(weights, _unused_pools(overrides[name]))
@@ -49,23 +53,23 @@ def split_views(mesh: Mesh, store: LmdbPins, plane: DataPlane) -> dict[PoolWeigh
 
 def _routes_of_splits(settings: Settings) -> dict[PoolWeights, dict[str, None]]:
     """Return the listeners, hosts and paths of the routes with each split."""
-    routes: dict[PoolWeights, dict[str, None]] = {}
+    routes: dict[PoolWeights, dict[str, None]] = {}  # The inner dicts serve as ordered sets.
     # Most sites are simple and have no splits, so only the others (`special`) are searched.
-    with_splits = Sites(settings.sites.special)
+    special_sites = Sites(settings.sites.special)
     for listener in settings.listeners:
         if listener.split is not None:
             routes.setdefault(listener.split, {})[listener.name] = None
         for sni in listener.sni:
             if sni.split is not None:
                 routes.setdefault(sni.split, {})[f"{listener.name}: {', '.join(sni.names)}"] = None
-        for route in all_routes(listener, with_splits):
+        for route in all_routes(listener, special_sites):
             if route.split is not None:
-                place = (route.host or "") + (route.path or "")
-                shown = f"{listener.name}: {place}" if place else listener.name
+                host_path = (route.host or "") + (route.path or "")
+                label = f"{listener.name}: {host_path}" if host_path else listener.name
                 # Further conditions (`also`) tell routes with the same host and path apart, such as
                 # a canary's route for testers.
-                shown += " (with a condition)" if route.also else ""
-                routes.setdefault(route.split, {})[shown] = None
+                label += " (with a condition)" if route.also else ""
+                routes.setdefault(route.split, {})[label] = None
     return routes
 
 
@@ -75,6 +79,7 @@ def _pools(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPo
         yield SplitPoolView(
             name=pool.name,
             weight=split.weights[pool.name],
+            # A backup pool is configured with a negative weight, which is shown as 0.
             configured_weight=max(0, split.configured[pool.name]),
             share=shares[pool.name],
             is_available=pool.chooser.balancer.accepts_sessions,
@@ -85,8 +90,9 @@ def _pools(split: Split[Pool], pins: Mapping[PoolName, int]) -> Iterable[SplitPo
 
 def _unused_pools(override: SplitOverride) -> Iterable[SplitPoolView]:
     for name, weight in override.weights.items():
-        moves = override.moves_sessions and not weight
-        yield SplitPoolView(name=name, weight=weight, moves_sessions=moves)
+        # If the override moves sessions, it moves those of the pools with weight 0.
+        moves_sessions = override.moves_sessions and not weight
+        yield SplitPoolView(name=name, weight=weight, moves_sessions=moves_sessions)
 
 
 def covered_pools(plane: DataPlane) -> set[PoolName]:
@@ -96,11 +102,20 @@ def covered_pools(plane: DataPlane) -> set[PoolName]:
     unavailable = {pool.name for pool in pools if not pool.chooser.balancer.accepts_sessions}
     if not unavailable:
         return unavailable
-    # A pool has no substitute if no pool of its split can take new sessions,
-    needed = {pool.name for split in splits if not split.open_pools() for pool in split.pools}
+
+    # A pool has no fallback if no pool of its split can take new sessions,
+    without_fallback = {
+        pool.name for split in splits if not split.open_pools() for pool in split.pools
+    }
     # or if it has a share of a fixed split, which does not pass that share on to other pools,
-    needed.update(name for s in splits if s.is_fixed for name, share in s.weights.items() if share)
-    # or if a listener or a site also uses it outside any split.
-    needed.update(*(listener.unsplit_pools for listener in plane.settings.listeners))
-    needed.update(*(site.unsplit_pools for site in plane.settings.sites.hosts.values()))
-    return unavailable - needed
+    without_fallback.update(
+        name
+        for split in splits
+        if split.is_fixed
+        for name, weight in split.weights.items()
+        if weight
+    )
+    # or if a listener or an Ingress host (site) also uses it outside any split.
+    without_fallback.update(*(listener.unsplit_pools for listener in plane.settings.listeners))
+    without_fallback.update(*(site.unsplit_pools for site in plane.settings.sites.hosts.values()))
+    return unavailable - without_fallback

@@ -1,4 +1,7 @@
-"""What monitoring remembers through an upgrade, so that no incident ends or begins again."""
+"""Holds the monitoring state that is handed to the next process in a hot upgrade.
+
+Without it, each open incident would seem to end, and then to begin again.
+"""
 
 from collections.abc import Sequence
 from typing import Any, TypedDict
@@ -14,12 +17,14 @@ class _Packed(TypedDict):
 
 
 class MonitoringState:
-    """The state that is handed over in an upgrade; `NodeState` documents these fields."""
+    """The part of `NodeState`, the payload of an upgrade, that belongs to monitoring."""
 
     def __init__(self) -> None:
         self.outages = OutageDetector()
         self.onsets: dict[str, str] = {}
+        """When each open incident began, by the id of its finding."""
         self.rule_faults: Sequence[Sequence[str]] = ()
+        """The sticky rules that do not work, as `RuleChecks.pack` returns them."""
 
     def pack(self) -> _Packed:
         """Return the fields for `NodeState`."""
@@ -32,6 +37,6 @@ class MonitoringState:
         self.rule_faults = state.rule_faults
 
     def restore_incidents(self, state: NodeState) -> None:
-        """Take over outages and the times of findings, once clients are served."""
+        """Take over the outages and the start times of incidents, once clients are served."""
         self.outages.restore(state.outages or {})
         self.onsets.update(state.onsets)

@@ -1,6 +1,7 @@
-"""The status of a running node and of its members, without the findings.
+"""Builds the status of a running node and of the cluster's members, as the admin API shows it.
 
-This module only reads local state; `meshlb.monitoring.rules` judges it.
+This module only reads local state. `meshlb.monitoring.rules` then looks for problems (findings) in
+the result, and `monitor` adds those to the status.
 """
 
 import os
@@ -65,12 +66,13 @@ from meshlb.wire.versions import ALL_FEATURES, Feature, common_of
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusSources:
-    """The parts that a status describes."""
+    """The parts of a node from which its status is read."""
 
     mesh: Mesh
     store: LmdbPins
     serving: Serving
     ports: OwnPorts
+    """The Redis port and the name server."""
     config: ConfigParts
     readiness: Readiness
     limits: ReachedLimits
@@ -78,63 +80,78 @@ class StatusSources:
     address_watch: AddressWatch
     upgrader: Upgrader
     is_taking_over: Callable[[], bool]
+    """A function that returns whether the previous process of an upgrade is still handing over."""
     started_at: float
+    """When the process started, by the monotonic clock."""
 
 
 def status_view(
-    own: StatusSources, states: PoolStates, unserved: tuple[Finding, ...]
+    sources: StatusSources, pool_states: PoolStates, unserved: tuple[Finding, ...]
 ) -> StatusView:
-    """Return the facts about this node."""
-    reason = own.readiness.explain()
-    settings = own.config.reloader.settings
+    """Return the status of this node, without findings; `StatusView` explains the fields.
+
+    Args:
+        pool_states: the result of a scan of all pools.
+        unserved: the result of `unserved_at`.
+    """
+    why_not_ready = sources.readiness.explain()
+    settings = sources.config.reloader.settings
     cluster = settings.cluster
-    addresses = own.address_watch.view()
+    addresses = sources.address_watch.view()
     return StatusView(
-        node=own.mesh.name,
+        node=sources.mesh.name,
         version=__version__,
         pid=os.getpid(),
         cluster=cluster.name if cluster is not None else None,
         zone=settings.node.zone,
-        uptime_s=time.monotonic() - own.started_at,
-        members=members_by_state(own.mesh.members()),
-        backends={state.value: states.backends[state] for state in BackendState},
-        pins=len(own.store)
-        - sum(n for (_, name), n in own.store.counts().items() if is_endpoint(name)),
-        in_sync=own.mesh.readiness()[0],
-        ready=not reason,
-        reason=reason,
-        drained=own.readiness.is_only_drained,
-        quorate=own.mesh.is_quorate,
-        unserved=tuple(each.sentence for each in unserved),
-        unserved_pools={pool: each.sentence for pool, each in states.unserved.items()},
-        backends_down=states.down,
-        limits=own.limits.view(),
-        unmet=tuple(sorted(map(str, own.mesh.membership.unmet))),
-        minority=why_minority(own.mesh.membership),
-        voters=tuple(sorted(own.mesh.membership.voters)),
-        witnesses=tuple(sorted(m.name for m in own.mesh.members() if m.is_witness)),
-        cost_of_leaving=cost_of_leaving(own.mesh.membership),
+        uptime_s=time.monotonic() - sources.started_at,
+        members=members_by_state(sources.mesh.members()),
+        backends={state.value: pool_states.backends[state] for state in BackendState},
+        # A session that is pinned to an endpoint (one address of a backend) also has a pin to the
+        # backend itself, and must not count twice.
+        pins=len(sources.store)
+        - sum(
+            count for (_, backend), count in sources.store.counts().items() if is_endpoint(backend)
+        ),
+        in_sync=sources.mesh.readiness()[0],
+        ready=not why_not_ready,
+        reason=why_not_ready,
+        drained=sources.readiness.is_only_drained,
+        quorate=sources.mesh.is_quorate,
+        unserved=tuple(finding.sentence for finding in unserved),
+        unserved_pools={pool: finding.sentence for pool, finding in pool_states.unserved.items()},
+        backends_down=pool_states.down,
+        limits=sources.limits.view(),
+        # These are the addresses in `cluster.join` at which no node has answered.
+        unmet=tuple(sorted(map(str, sources.mesh.membership.unmet))),
+        minority=why_minority(sources.mesh.membership),
+        voters=tuple(sorted(sources.mesh.membership.voters)),
+        witnesses=tuple(
+            sorted(member.name for member in sources.mesh.members() if member.is_witness)
+        ),
+        cost_of_leaving=cost_of_leaving(sources.mesh.membership),
         duties_given_up={
-            each.name: duties
-            for each in own.mesh.members()
-            if (duties := _given_up(own.mesh, each))
+            member.name: duties
+            for member in sources.mesh.members()
+            if (duties := _given_up(sources.mesh, member))
         },
         addresses=addresses,
-        dns=own.ports.names.view(),
-        protocol=_protocol(own.mesh),
-        listeners={name: str(address) for name, address in own.serving.plane.addresses.items()},
-        sync=sync_views(own.mesh),
-        store=_store(own.store),
-        workers=own.serving.workers,
-        upgrade=_upgrade(own),
-        discovery=_discoveries(own.serving.plane, settings),
-        splits=tuple(split_views(own.mesh, own.store, own.serving.plane).values()),
-        kubernetes=_kubernetes(own.config.kubernetes),
-        config=_configuration(own.config),
+        dns=sources.ports.names.view(),
+        protocol=_protocol(sources.mesh),
+        listeners={name: str(address) for name, address in sources.serving.plane.addresses.items()},
+        sync=sync_views(sources.mesh),
+        store=_store(sources.store),
+        workers=sources.serving.workers,
+        upgrade=_upgrade(sources),
+        discovery=_discoveries(sources.serving.plane, settings),
+        splits=tuple(split_views(sources.mesh, sources.store, sources.serving.plane).values()),
+        kubernetes=_kubernetes(sources.config.kubernetes),
+        config=_configuration(sources.config),
+        # Only releases up to 0.5.0 can have the kernel relay tunnels, but the field remains.
         kernel_relay=KernelRelayView(reason="this release has no kernel relay"),
-        pubsub=own.ports.redis.view(),
-        values=None if own.ports.values is None else own.ports.values.view(),
-        certificates=tuple(map(_certificate, own.config.certificates.known())),
+        pubsub=sources.ports.redis.view(),
+        values=None if sources.ports.values is None else sources.ports.values.view(),
+        certificates=tuple(map(_certificate, sources.config.certificates.known())),
         compiled=is_compiled(),
         openssl=OpenSslView(available=not why_unavailable(), reason=why_unavailable()),
     )
@@ -142,33 +159,35 @@ def status_view(
 
 def _discoveries(plane: DataPlane, settings: Settings) -> dict[str, DiscoveryView]:
     return {
-        pool.name: found
+        pool.name: discovery
         for pool in plane.pools.values()
-        if pool.name in settings.pools  # An Ingress has no line here.
-        and (found := discovery_view(plane, pool)) is not None
+        if pool.name in settings.pools  # This leaves out the pools of Ingress objects.
+        and (discovery := discovery_view(plane, pool)) is not None
     }
 
 
-def _kubernetes(own: NodeKubernetes) -> KubernetesView | None:
-    if own.mirror is None:
+def _kubernetes(kubernetes: NodeKubernetes) -> KubernetesView | None:
+    """Return the state of the Kubernetes integration; None if the node does not watch its API."""
+    if kubernetes.mirror is None:
         return None
-    if own.controller is None:
-        return KubernetesView(api=own.mirror.api.url, reason=own.fault)
-    found = own.controller.findings
-    summary = own.controller.gateway_summary
+    # Without an Ingress controller, there is only the connection to the API to report.
+    if kubernetes.controller is None:
+        return KubernetesView(api=kubernetes.mirror.api.url, reason=kubernetes.fault)
+    findings = kubernetes.controller.findings
+    summary = kubernetes.controller.gateway_summary
     gateway_api = GatewayApiView(
         gateways=summary.gateways,
         routes=summary.routes,
-        rejected={str(about): reason for about, reason in summary.rejected.items()},
-        notes={str(about): tuple(notes) for about, notes in summary.notes.items()},
+        rejected={str(resource): reason for resource, reason in summary.rejected.items()},
+        notes={str(resource): tuple(notes) for resource, notes in summary.notes.items()},
     )
     return KubernetesView(
-        api=own.mirror.api.url,
-        reason=own.fault,
-        ingresses=len(found.objects) - len(found.rejected),
-        rejected={str(name): reason for name, reason in found.rejected.items()},
-        notes={str(name): tuple(notes) for name, notes in found.notes.items()},
-        gateway_api=gateway_api if found.gateway.gateways else None,
+        api=kubernetes.mirror.api.url,
+        reason=kubernetes.fault,
+        ingresses=len(findings.objects) - len(findings.rejected),
+        rejected={str(name): reason for name, reason in findings.rejected.items()},
+        notes={str(name): tuple(notes) for name, notes in findings.notes.items()},
+        gateway_api=gateway_api if findings.gateway.gateways else None,
     )
 
 
@@ -181,21 +200,27 @@ def _store(store: LmdbPins) -> StoreView:
     )
 
 
-def unserved_at(own: StatusSources, traffic: Traffic) -> tuple[Finding, ...]:
-    """Return why clients of this node do not reach their pools."""
-    cluster = own.config.reloader.settings.cluster
-    addresses = own.address_watch.view()
+def unserved_at(sources: StatusSources, traffic: Traffic) -> tuple[Finding, ...]:
+    """Return findings for why clients of this node do not reach their pools.
+
+    These are faults of the node or a listener, such as a floating address that no node holds.
+    """
+    cluster = sources.config.reloader.settings.cluster
+    addresses = sources.address_watch.view()
     is_strict = cluster is not None and cluster.mode == "strict"
-    listeners = own.serving.counters().proxy.listeners
-    processes = own.serving.accepting_processes
+    listeners = sources.serving.counters().proxy.listeners
+    processes = sources.serving.accepting_processes
     return (
         *why_node(
-            is_strict=is_strict and not own.mesh.is_quorate,
-            minority=why_minority(own.mesh.membership),
+            is_strict=is_strict and not sources.mesh.is_quorate,
+            minority=why_minority(sources.mesh.membership),
+            # An address is not unserved if a member that this node cannot hear presumably holds it.
             addresses={
-                a: it for a, it in addresses.items() if not own.addresses.is_held_unheard(a)
+                address: view
+                for address, view in addresses.items()
+                if not sources.addresses.is_held_unheard(address)
             },
-            unrouted=traffic.unrouted(own.config.reloader.loaded_at),
+            unrouted=traffic.unrouted(sources.config.reloader.loaded_at),
             full=full_listeners(listeners, processes=processes, descriptors=allowed()),
         ),
         *traffic.overload.findings(listeners, trio.current_time()),
@@ -214,36 +239,45 @@ def _configuration(config: ConfigParts) -> ConfigView:
     )
 
 
-def _upgrade(own: StatusSources) -> UpgradeView:
-    upgrader = own.upgrader
-    earlier = own.serving.earlier.all
-    ahead_s = time.time() - time.monotonic()
-    settled = [each for each in earlier if each.pid and each.listeners]
+def _upgrade(sources: StatusSources) -> UpgradeView:
+    upgrader = sources.upgrader
+    # These are the old processes that still serve connections which could not be moved.
+    earlier = sources.serving.earlier.all
+    wall_offset_s = time.time() - time.monotonic()
+    # A process that has not reported its pid and its listeners yet is still handing over.
+    reported = [process for process in earlier if process.pid and process.listeners]
     return UpgradeView(
         failed_at=None if upgrader.failed_at is None else iso_time(upgrader.failed_at),
         reason=upgrader.failure,
-        taking_over=own.is_taking_over() or len(settled) < len(earlier),
+        taking_over=sources.is_taking_over() or len(reported) < len(earlier),
         earlier=tuple(
             EarlierProcessView(
-                pid=each.pid,
-                version=each.version,
-                since=iso_time(each.since + ahead_s),
-                connections=each.connections,
+                pid=process.pid,
+                version=process.version,
+                since=iso_time(process.since + wall_offset_s),
+                connections=process.connections,
             )
-            for each in settled
+            for process in reported
         ),
     )
 
 
 def _protocol(mesh: Mesh) -> int | None:
-    spoken = common_of(member.versions for member in mesh.members() if member.is_live)
-    return None if spoken is None else spoken.version
+    """Return the highest protocol version that all live members speak; None if there is none."""
+    common = common_of(member.versions for member in mesh.members() if member.is_live)
+    return None if common is None else common.version
 
 
 def member_views(
     mesh: Mesh, programs: Tag, zones: Tag, wall_clocks: WallClocks, *, has_cluster: bool
 ) -> tuple[MemberView, ...]:
-    """Return all members in the view, sorted by name."""
+    """Return all members that this node knows, sorted by name.
+
+    Args:
+        programs: the release that each member runs.
+        zones: the zone that each member has announced.
+        has_cluster: False for a node without `[cluster]`, for which no address is shown.
+    """
     sync = sync_views(mesh)
     return tuple(
         MemberView(
@@ -275,12 +309,13 @@ def members_by_state(members: Iterable[Member]) -> dict[str, int]:
 
 
 def _given_up(mesh: Mesh, member: Member) -> tuple[str, ...]:
+    """Return the duties, such as floating addresses, that a degraded member leaves to others."""
     duties = mesh.fitness.given_up(member.name) if member.is_live else ()
-    return tuple(str(each.name).lower() for each in duties)
+    return tuple(str(duty.name).lower() for duty in duties)
 
 
 def sync_views(mesh: Mesh) -> dict[str, SyncView]:
-    """Return the latest comparison of the table with that of each peer."""
+    """Return, for each peer, the result of the latest comparison of its stick table with ours."""
     now = mesh.clock.now()
     return {
         peer: SyncView(age_s=max(0.0, now - sync.as_of), differing_keys=sync.differing)
@@ -289,25 +324,26 @@ def sync_views(mesh: Mesh) -> dict[str, SyncView]:
 
 
 def _rotations(config: ConfigParts) -> dict[str, Any]:
+    """Return the fields of `ConfigView` about overdue and failed key rotations."""
     if (rotator := config.rotator) is None:
         return {}
     return {"overdue_rotations": rotator.overdue(), "failed_rotations": rotator.faults}
 
 
 def _pushed(config: ConfigParts) -> dict[str, Any]:
-    """Return the fields about the configuration that all nodes have in common."""
+    """Return the fields of `ConfigView` about the configuration that is pushed to all nodes."""
     if (pushing := config.pushing) is None:
         return {}
-    agreed = pushing.common.agreed
-    if agreed.file is None:
+    pushed = pushing.common.agreed
+    if pushed.file is None:  # Nothing has been pushed yet.
         return {"differing": pushing.differing(), "waiting_for": pushing.waiting_for}
     return {
         "pushed": PushedView(
-            number=agreed.number,
-            digest=agreed.file.digest.hex(),
-            by=agreed.file.by,
-            at=iso_time(agreed.at_ms / SECOND_MS),
-            files=tuple(agreed.file.beside),
+            number=pushed.number,
+            digest=pushed.file.digest.hex(),
+            by=pushed.file.by,
+            at=iso_time(pushed.at_ms / SECOND_MS),
+            files=tuple(pushed.file.beside),  # The files that were pushed along with it.
         ),
         "differing": pushing.differing(),
         "waiting_for": pushing.waiting_for,
@@ -315,18 +351,20 @@ def _pushed(config: ConfigParts) -> dict[str, Any]:
 
 
 def _certificate(entry: tuple[tuple[str, ...], Issuance]) -> CertificateView:
-    names, known = entry
-    is_held = known.held_until_ms > time.time() * SECOND_MS
+    """Return the view of an ACME certificate, given its host names and the state of its order."""
+    names, issuance = entry
+    # One node at a time holds the lease on ordering a certificate.
+    is_leased = issuance.held_until_ms > time.time() * SECOND_MS
     return CertificateView(
         names=names,
-        ends=iso_time(known.ends_ms / SECOND_MS) if known.chain else None,
-        next_order=iso_time(max(next_order_ms(known) / SECOND_MS, time.time())),
-        ordered_by=known.holder if is_held else "",
-        failures=known.failures,
-        reason=known.fault,
+        ends=iso_time(issuance.ends_ms / SECOND_MS) if issuance.chain else None,
+        next_order=iso_time(max(next_order_ms(issuance) / SECOND_MS, time.time())),
+        ordered_by=issuance.holder if is_leased else "",
+        failures=issuance.failures,
+        reason=issuance.fault,
     )
 
 
 @lru_cache(maxsize=8)  # Members of one release have the same features.
 def _feature_names(features: Feature) -> tuple[str, ...]:
-    return tuple(str(each.name).lower() for each in features)
+    return tuple(str(feature.name).lower() for feature in features)

@@ -1,1 +1,1 @@
-"""Measures a running node: its clients, pools and limits."""
+"""Collects the measurements that the monitoring rules judge: of clients, pools and limits."""

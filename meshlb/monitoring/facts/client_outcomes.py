@@ -1,7 +1,8 @@
-"""Collects the outcomes of all clients of a node, for its metrics and its findings.
+"""Collects the outcomes of all clients of a node, for its metrics and for outage detection.
 
-The Redis port and the name server already count their answers, which are only translated here. They
-appear as listeners with names that no configuration can have.
+An outcome is a `Reason`: either "served", or why a client was not served. The proxy's listeners
+count outcomes themselves. The built-in Redis port and name server have counters of their own, which
+are translated here. These two appear as listeners, with names that no configuration can have.
 """
 
 from collections import Counter
@@ -24,7 +25,10 @@ PortOutcomes = Mapping[str, Mapping[str, int]]
 _NO_OUTCOMES: Final[PortOutcomes] = MappingProxyType({})
 
 _WRITES: Final = "//writes"
-"""Writes are counted under this separate key, so that many reads do not hide failing writes."""
+"""The labels (`pool/backend/route`) under which Redis writes are counted, as a route of their own.
+
+That way, many successful reads do not hide failing writes.
+"""
 
 _BY_DNS_OUTCOME: Final = {
     "answered": Reason.SERVED,
@@ -40,66 +44,80 @@ _BY_DNS_OUTCOME: Final = {
 
 @dataclass(slots=True)
 class OwnPorts:
-    """The parts of a node that answer clients themselves."""
+    """The built-in services, which answer clients themselves instead of proxying them."""
 
     redis: RedisService
     values: "NodeValues | None"
+    """The replicated data of Redis clients; None if they cannot store any."""
     names: DelegatedNames
+    """The name server."""
     earlier_outcomes: PortOutcomes
     """The counts from before an upgrade that are missing from these parts' own counters."""
 
 
 def client_outcomes(
-    own: OwnPorts, proxy: ProxyCounters, added: PortOutcomes = _NO_OUTCOMES
+    services: OwnPorts, proxy: ProxyCounters, extra_counts: PortOutcomes = _NO_OUTCOMES
 ) -> Iterator[tuple[str, OutcomeRow]]:
-    """Yield each outcome since the start, with its listener; `proxy` covers all processes."""
-    for name, counters in (proxy.listeners | _of_own_ports(own, added)).items():
+    """Yield the count of each outcome since the start, together with the name of its listener.
+
+    Args:
+        proxy: the counters of the proxy's listeners, summed over all processes.
+        extra_counts: further counts to add to those of the Redis port and the name server.
+    """
+    for name, counters in (proxy.listeners | _of_own_ports(services, extra_counts)).items():
         yield from ((name, row) for row in counters.outcome_rows() if row.clients)
 
 
-def pack_port_outcomes(own: OwnPorts) -> PortOutcomes:
+def pack_port_outcomes(services: OwnPorts) -> PortOutcomes:
     """Return the Redis and DNS outcomes since the node's start, to hand over in an upgrade."""
-    ports = _of_own_ports(own, own.earlier_outcomes)
+    ports = _of_own_ports(services, services.earlier_outcomes)
     return {name: dict(counters.outcomes) for name, counters in ports.items()}
 
 
-def missing_port_outcomes(own: OwnPorts, packed: PortOutcomes) -> PortOutcomes:
-    """Return the handed-over counts in `packed`, minus those that the ports' counters have."""
-    ports = _of_own_ports(own, _NO_OUTCOMES)
-    return {name: Counter(packed.get(name, {})) - each.outcomes for name, each in ports.items()}
+def missing_port_outcomes(services: OwnPorts, packed: PortOutcomes) -> PortOutcomes:
+    """Return the handed-over counts in `packed`, minus those that the ports' counters have.
+
+    The result is what has to be added to these counters from now on; see
+    `OwnPorts.earlier_outcomes`.
+    """
+    ports = _of_own_ports(services, _NO_OUTCOMES)
+    return {
+        name: Counter(packed.get(name, {})) - counters.outcomes for name, counters in ports.items()
+    }
 
 
-def _of_own_ports(own: OwnPorts, added: PortOutcomes) -> dict[str, ListenerCounters]:
-    ports = {REDIS_PORT: _of_redis_port(own), NAME_SERVER: _of_name_server(own)}
+def _of_own_ports(services: OwnPorts, extra_counts: PortOutcomes) -> dict[str, ListenerCounters]:
+    ports = {REDIS_PORT: _of_redis_port(services), NAME_SERVER: _of_name_server(services)}
     for name, counters in ports.items():
-        counters.outcomes.update(added.get(name, {}))
+        counters.outcomes.update(extra_counts.get(name, {}))
     return ports
 
 
-def _of_redis_port(own: OwnPorts) -> ListenerCounters:
-    found = ListenerCounters()
-    redis = own.redis
-    found.count(Reason.SERVED, times=redis.counters.published)
-    found.count(Reason.CLIENT_SLOW, times=redis.counters.cut_off)
-    found.count(Reason.CONNECTION_LIMIT, times=redis.refused)
-    found.count(Reason.LOGIN_REFUSED, times=redis.logins_refused)
+def _of_redis_port(services: OwnPorts) -> ListenerCounters:
+    outcomes = ListenerCounters()
+    redis = services.redis
+    outcomes.count(Reason.SERVED, times=redis.counters.published)
+    outcomes.count(Reason.CLIENT_SLOW, times=redis.counters.cut_off)
+    outcomes.count(Reason.CONNECTION_LIMIT, times=redis.refused)
+    outcomes.count(Reason.LOGIN_REFUSED, times=redis.logins_refused)
     for reason, clients in redis.denied.items():
-        found.count(reason, times=clients)
-    if own.values is not None:
-        counters = own.values.shared.counters
-        refused = counters.refused
-        found.count(Reason.SERVED, times=counters.reads.sum_up().counts[-1])
-        found.count(Reason.SERVED, _WRITES, counters.writes.sum_up().counts[-1])
-        found.count(Reason.VALUES_FULL, _WRITES, refused["OOM"])
-        found.count(Reason.DISK_FAILED, _WRITES, refused["MISCONF"])
-        found.count(Reason.BODY_LIMIT, _WRITES, refused["ERR"])
-        found.count(Reason.NO_QUORUM, times=refused["NOREPLICAS"])
-        found.count(Reason.VALUES_UNAVAILABLE, times=refused["TRYAGAIN"] + refused["LOADING"])
-    return found
+        outcomes.count(reason, times=clients)
+    if services.values is not None:
+        counters = services.values.shared.counters
+        refused = counters.refused  # The refused commands, by Redis error code.
+        # The last bucket of a cumulative histogram is the total count.
+        outcomes.count(Reason.SERVED, times=counters.reads.sum_up().counts[-1])
+        outcomes.count(Reason.SERVED, _WRITES, counters.writes.sum_up().counts[-1])
+        outcomes.count(Reason.VALUES_FULL, _WRITES, refused["OOM"])
+        outcomes.count(Reason.DISK_FAILED, _WRITES, refused["MISCONF"])
+        outcomes.count(Reason.BODY_LIMIT, _WRITES, refused["ERR"])
+        outcomes.count(Reason.NO_QUORUM, times=refused["NOREPLICAS"])
+        outcomes.count(Reason.VALUES_UNAVAILABLE, times=refused["TRYAGAIN"] + refused["LOADING"])
+    return outcomes
 
 
-def _of_name_server(own: OwnPorts) -> ListenerCounters:
-    found = ListenerCounters()
+def _of_name_server(services: OwnPorts) -> ListenerCounters:
+    outcomes = ListenerCounters()
     for outcome, reason in _BY_DNS_OUTCOME.items():
-        found.count(reason, times=own.names.outcomes.get(outcome, 0))
-    return found
+        outcomes.count(reason, times=services.names.outcomes.get(outcome, 0))
+    return outcomes

@@ -1,8 +1,9 @@
-"""The recent traffic of all nodes: their sum for the dashboard's graphs, and each member's share.
+"""Collects the recent traffic of all nodes for the dashboard: their sum, and each member's share.
 
-The other nodes are asked for their figures only when somebody requests them. Periods are matched
-by their ages, so wall clocks need not agree. The *details* of a member are its load, whether it is
-drained, and where it serves; releases up to 0.6.1 do not report them.
+`ClusterTraffic` adds up the nodes' ten-second periods for the graphs. Periods are matched by their
+ages, so wall clocks need not agree. `MemberDetails` collects each member's load, whether it is
+drained, and the addresses at which it serves; releases up to 0.6.1 do not report these. Both query
+the other nodes only on demand.
 
 Spec: protocol/spec/broadcast.md, B47.
 """
@@ -36,13 +37,13 @@ from meshlb.wire.topics import Topic
 from meshlb.wire.versions import Feature
 
 KEPT_S: Final = STEP_S / 2
-"""How long the sum is cached."""
+"""How long the cluster's summed traffic is cached."""
 
 DETAILS_KEPT_S: Final = 0.25
-"""How long the details are cached, so that many readers cause few queries."""
+"""How long the members' details are cached, so that many readers cause few queries."""
 
 HOSTS_MAX: Final = 64
-"""How many of its addresses a member reports, so that they fit a payload."""
+"""The most IP addresses that a member reports, so that they fit into one message."""
 
 
 class ClusterTraffic:
@@ -55,11 +56,11 @@ class ClusterTraffic:
         self._inquiry = Inquiry(
             mesh,
             "traffic",
-            int,
-            tuple[Period, ...],
+            int,  # The query is the number of periods wanted.
+            tuple[Period, ...],  # The answer lists them, newest first.
             self._answer,
             feature=Feature.TRAFFIC,
-            in_lockdown=True,
+            in_lockdown=True,  # This works even while the cluster's secrets count as stolen.
         )
         self._asking = trio.Lock()
         self._latest: ClusterTrafficView | None = None
@@ -70,10 +71,11 @@ class ClusterTraffic:
         await self._inquiry.run()
 
     async def view(self) -> ClusterTrafficView:
-        """Return the traffic of the nodes that answer, and name the others."""
+        """Return the summed traffic of the nodes that answer, and the names of the others."""
         async with self._asking:
             if self._latest is None or trio.current_time() >= self._asked_at + KEPT_S:
-                self._latest, self._asked_at = await self._ask(), trio.current_time()
+                self._latest = await self._ask()
+                self._asked_at = trio.current_time()
             return self._latest
 
     async def _answer(self, count: int) -> tuple[Period, ...]:
@@ -81,53 +83,73 @@ class ClusterTraffic:
 
     async def _ask(self) -> ClusterTrafficView:
         now = time.time()
-        answers, missing, older = await self._inquiry.ask(POINTS_MAX, timeout_s=ANSWER_S_MAX)
+        answers, missing, too_old = await self._inquiry.ask(POINTS_MAX, timeout_s=ANSWER_S_MAX)
         for name, periods in answers.items():
-            if len(periods) > POINTS_MAX or not all(each.is_sound for each in periods):
+            if len(periods) > POINTS_MAX or not all(period.is_sound for period in periods):
                 missing[name] = "its answer is malformed"
+
+        # Count only valid answers, and only from members that serve clients.
         serving = {member.name for member in self._mesh.proxies()} - missing.keys()
         counted = {name: periods for name, periods in answers.items() if name in serving}
-        count = max(map(len, counted.values()), default=0)
+        point_count = max(map(len, counted.values()), default=0)
         return ClusterTrafficView(
+            # A period's index is its age in steps. The points are listed oldest first.
             traffic=tuple(
-                point_of([each[n] for each in counted.values() if n < len(each)], now - n * STEP_S)
-                for n in reversed(range(count))
+                point_of(
+                    [periods[age] for periods in counted.values() if age < len(periods)],
+                    now - age * STEP_S,
+                )
+                for age in reversed(range(point_count))
             ),
             nodes=CountedNodesView(
                 this=self._mesh.name,
                 counted=tuple(counted),
-                missing={str(name): why for name, why in missing.items()},
-                older=tuple(name for name in older if name not in missing),
+                missing={str(name): reason for name, reason in missing.items()},
+                older=tuple(name for name in too_old if name not in missing),
             ),
+            # For each node with a shorter history than the others, say when that history begins.
+            # Nodes that start together can be one period apart, which is ignored.
             since={
                 name: iso_time(now - len(periods) * STEP_S)
                 for name, periods in counted.items()
-                if len(periods) < count - 1  # Nodes that start together can be one period apart.
+                if len(periods) < point_count - 1
             },
         )
 
 
 class MemberReport(NamedTuple):
-    """The answer of a member; `MemberView` explains the fields."""
+    """A member's answer to a query for its details; `MemberView` explains the fields."""
 
     condition: str
     connections: int
     latest: Period | None
+    """The traffic of its latest finished period; None if it has none yet."""
     client_hosts: tuple[str, ...]
     admin_url: str
 
 
 QUERY: Final = Topic("details-survey", int)
+"""The topic of the query for details; its payload is the id of the query."""
 REPORT: Final = Topic("details-report", tuple[int, MemberReport])
-"""Refused in a lockdown, as a thief's `admin_url` could lead to a page that asks for the token."""
+"""The topic of the answers, each of which begins with the id of its query.
+
+It is refused in a lockdown, the state after the cluster's secrets were stolen: a thief's
+`admin_url` could lead to a page that asks for the admin token.
+"""
 
 
 class MemberDetails:
-    """Asks the other members for their reports, and answers their queries with `here()`."""
+    """Asks the other members for their load and condition, and answers their queries."""
 
     def __init__(
         self, mesh: Mesh, here: Callable[[], MemberReport], findings: Callable[[], list[Finding]]
     ) -> None:
+        """Register the handlers for queries and answers.
+
+        Args:
+            here: returns this node's own report.
+            findings: returns the current problems of the cluster.
+        """
         self._mesh = mesh
         self._here = here
         self._findings = findings
@@ -139,68 +161,89 @@ class MemberDetails:
         mesh.broadcasts.handle(REPORT, self._receive)
 
     async def added_to(self, members: Iterable[MemberView]) -> list[MemberView]:
-        """Return `members`, with the details of those that answer."""
+        """Return copies of `members` in which the details of those that answer are filled in."""
         async with self._asking:
             if trio.current_time() >= self._asked_at + DETAILS_KEPT_S:
-                self._latest = await self._survey.ask(self._mesh, QUERY, lambda number: number)
+                self._latest = await self._survey.ask(self._mesh, QUERY, lambda query_id: query_id)
                 self._asked_at = trio.current_time()
         reports = {**self._latest, self._mesh.name: self._here()}
         findings = self._findings()
-        return [_detailed(each, reports.get(NodeName(each.name)), findings) for each in members]
+        return [
+            _detailed(member, reports.get(NodeName(member.name)), findings) for member in members
+        ]
 
     def _answer(self, sender: NodeName, number: int) -> None:
         self._mesh.best_effort.post(REPORT, (number, self._here()), to=sender)
 
     def _receive(self, sender: NodeName, answer: tuple[int, MemberReport]) -> None:
-        number, report = answer
+        query_id, report = answer
         if not all(map(is_ip, report.client_hosts)) or (
             report.latest and not report.latest.is_sound
         ):
             raise ValueError("the details of a member are malformed")
-        self._survey.answers_to(number)[sender] = report
+        self._survey.answers_to(query_id)[sender] = report
 
 
 def _detailed(
     member: MemberView, report: MemberReport | None, findings: Sequence[Finding]
 ) -> MemberView:
     condition = report.condition if report else ""
-    for each in findings:
-        if each.kind == "sick" and each.about.get("member") == member.name:
+    # A member's report never says that it is sick (degraded), so that comes from the findings.
+    # They also show that a member without a report is not ready.
+    for finding in findings:
+        if finding.kind == "sick" and finding.about.get("member") == member.name:
             condition = condition or "sick"
-        elif each.kind == "not_ready" and member.name in each.incident.nodes and report is None:
+        elif (
+            finding.kind == "not_ready" and member.name in finding.incident.nodes and report is None
+        ):
             condition = "unready"
-    if report is None or member.witness:
+
+    if report is None or member.witness:  # A witness serves no clients, so it has no load to show.
         return replace(member, condition=condition)
-    latest = report.latest
+    period = report.latest
     return replace(
         member,
         condition=condition,
-        requests_per_s=1_000 * latest.requests / latest.length_ms if latest else None,
+        requests_per_s=1_000 * period.requests / period.length_ms if period else None,
         connections=report.connections,
-        cpu_cores=latest.cpu_ms / latest.length_ms if latest else None,
+        cpu_cores=period.cpu_ms / period.length_ms if period else None,
         client_hosts=report.client_hosts,
         admin_url=report.admin_url,
     )
 
 
-def own_report(own: StatusSources, traffic: Traffic) -> MemberReport:
-    """Return the report of this node."""
-    settings = own.config.reloader.settings
-    machine = []
+def own_report(sources: StatusSources, traffic: Traffic) -> MemberReport:
+    """Return this node's answer to a query for its details."""
+    settings = sources.config.reloader.settings
+    machine_ips = []
     with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
-        ips = (each.address.ip for each in interfaces.addresses())
-        machine = [str(ip) for ip in ips if not (ip.is_loopback or ip.is_link_local)]
-    hosts = [it for it in settings.client_hosts(machine) if it not in own.addresses.addresses]
-    host = own.mesh.members()[0].address.host
-    admin = settings.admin.bind
+        ips = (assigned.address.ip for assigned in interfaces.addresses())
+        machine_ips = [str(ip) for ip in ips if not (ip.is_loopback or ip.is_link_local)]
+    # Floating addresses are left out, because they do not belong to one node.
+    hosts = [
+        ip for ip in settings.client_hosts(machine_ips) if ip not in sources.addresses.addresses
+    ]
+
+    # Give a URL for the admin API unless only this machine can reach it. A wildcard address is
+    # replaced by this node's address in the cluster; the first member is this node itself.
+    cluster_host = sources.mesh.members()[0].address.host
+    admin_bind = settings.admin.bind
     url = ""
-    if isinstance(admin, Address) and admin.host in (host, "0.0.0.0", "::", *machine):
-        place = admin if admin.host in machine else Address(host, admin.port)
-        url = f"{'https' if settings.admin.tls else 'http'}://{place}/"
-    condition = "unready" if own.readiness.why_not_ready() else ""
+    if isinstance(admin_bind, Address) and admin_bind.host in (
+        cluster_host,
+        "0.0.0.0",
+        "::",
+        *machine_ips,
+    ):
+        address = (
+            admin_bind if admin_bind.host in machine_ips else Address(cluster_host, admin_bind.port)
+        )
+        url = f"{'https' if settings.admin.tls else 'http'}://{address}/"
+
+    condition = "unready" if sources.readiness.why_not_ready() else ""
     return MemberReport(
-        condition="drained" if own.addresses.is_away else condition,
-        connections=open_connections(own.serving.counters()),
+        condition="drained" if sources.addresses.is_away else condition,
+        connections=open_connections(sources.serving.counters()),
         latest=next(iter(traffic.periods(trio.current_time())), None),
         client_hosts=tuple(hosts[:HOSTS_MAX]),
         admin_url=url,

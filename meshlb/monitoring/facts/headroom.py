@@ -1,6 +1,7 @@
 """Collects early warnings for a running node: limits that are near, and lost redundancy.
 
-The rules are in `meshlb.monitoring.rules.outlook`.
+This module gathers the inputs; the rules that turn them into warnings (findings) are in
+`meshlb.monitoring.rules.outlook`.
 """
 
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from meshlb.node.values import NodeValues
 
 RESTART_S: Final = 120.0
-"""The delay of a redundancy warning if a voter was stopped on purpose, as for a reboot."""
+"""How long a redundancy warning is delayed if a voter was stopped on purpose, as for a reboot."""
 
 
 class Outlook:
@@ -34,42 +35,60 @@ class Outlook:
     ) -> None:
         self._mesh = mesh
         self._voting = voting
+        """This node's part in the consensus on replicated values; None if it has none."""
         self._addresses = addresses
         self._limits = limits
         self._once_able: dict[str, set[str]] = {}
+        """For each floating address, the live or dead members that were ever able to hold it."""
 
     def findings(self, evidence: Evidence) -> Iterator[Finding]:
         """Yield the current findings; call it every few seconds."""
         members = self._mesh.members()
         status = evidence.status
-        live: set[str] = {each.name for each in members if each.is_live}
-        dead: set[str] = {each.name for each in members if each.state is MemberState.DEAD}
+        live: set[str] = {member.name for member in members if member.is_live}
+        dead: set[str] = {member.name for member in members if member.state is MemberState.DEAD}
+
         voters = frozenset(status.voters)
-        proven = self._mesh.membership.proven_voters
-        after_s = RESTART_S if voters - live - dead else outlook.LOST_S
-        abstainers = voting.shared.machine.abstainers if (voting := self._voting) else ()
+        proven = self._mesh.membership.proven_voters  # They still have the data to vote with.
+        stopped_voters = voters - live - dead  # They do not run, but have not crashed either.
+        delay_s = RESTART_S if stopped_voters else outlook.LOST_S
+        voting = self._voting
+        abstainers = voting.shared.machine.abstainers if voting else ()
         connected = voting.shared.machine.related_peers() if voting else live
         unconnected = live.difference(connected, [self._mesh.name])
-        yield from outlook.of_voters(voters, live, proven, after_s, abstainers, unconnected)
+        yield from outlook.of_voters(voters, live, proven, delay_s, abstainers, unconnected)
+
         yield from self._of_addresses(status, live, dead)
+
         yield from map(outlook.of_near_limit, self._limits.near())
-        for each in self._limits.near(is_reached=True):
-            yield outlook.of_near_limit(each, ONLY_IF_OPEN)
+        # A reached limit is reported as such. It only keeps an earlier warning from ending.
+        for usage in self._limits.near(is_reached=True):
+            yield outlook.of_near_limit(usage, ONLY_IF_OPEN)
 
     def _of_addresses(
         self, status: StatusView, live: set[str], dead: set[str]
     ) -> Iterator[Finding]:
-        """Yield addresses without a spare node. A live peer may be drained, so it is not blamed."""
+        """Yield a finding for each floating address that failures have left without a spare node.
+
+        A live peer that can no longer hold an address may have been drained on purpose, so it does
+        not count as a failure.
+        """
         floating = self._addresses
-        me = status.node
+        this_node = status.node
         for address, view in status.addresses.items():
             if view.permanent_at:
-                continue  # It has its own finding.
-            able = {*floating.able(address), *([] if view.why_not else [me])}
-            once = (self._once_able.get(address, set()) | able) & (live | dead)
-            self._once_able[address] = once
-            failures = [f"{name} is dead" for name in sorted(once & dead)]
-            is_expected = (me in once or floating.lacks) and me not in status.witnesses
-            if is_expected and (why := floating.why_not(address)):
-                failures.append(f"{me}: {why}")
+                continue  # A machine has it as a permanent address, which is a finding of its own.
+
+            able = {*floating.able(address), *([] if view.why_not else [this_node])}
+            ever_able = (self._once_able.get(address, set()) | able) & (live | dead)
+            self._once_able[address] = ever_able
+
+            failures = [f"{name} is dead" for name in sorted(ever_able & dead)]
+            # This node counts as a failure if it could hold the address before, or if its process
+            # may not hold any address (`lacks` says why). A witness is not meant to hold one.
+            should_be_able = (
+                this_node in ever_able or floating.lacks
+            ) and this_node not in status.witnesses
+            if should_be_able and (reason := floating.why_not(address)):
+                failures.append(f"{this_node}: {reason}")
             yield from outlook.of_address(address, able, failures)

@@ -1,6 +1,8 @@
-"""Measures how much a node has left of its machine: disks, descriptors and tracked connections.
+"""Measures the use of a machine's resources: disks, file descriptors and the conntrack table.
 
-Unreadable figures are omitted. A network file system may block, so call this in a thread.
+Each result is a `Fill`, which has the amount used, the capacity and advice for the operator.
+Figures that cannot be read are omitted. A network file system may block, so call `measure` in a
+thread.
 """
 
 import os
@@ -17,18 +19,27 @@ NETWORK: Final = Path("/proc/sys/net")
 
 
 def measure(folders: Iterable[Path], pids: Iterable[int], network: Path = NETWORK) -> list[Fill]:
-    """Return the use of the disks of `folders`, of the processes, and of the packet filter."""
-    found = [*_disks(folders), *sorted(_descriptors(pids), key=lambda f: f.most - f.used)[:1]]
+    """Return the usage of the disks with `folders`, of descriptors, and of the conntrack table.
+
+    Of the processes `pids`, only the one with the fewest free descriptors is reported.
+    """
+    usages = [
+        *_disks(folders),
+        *sorted(_descriptors(pids), key=lambda usage: usage.most - usage.used)[:1],
+    ]
     with suppress(OSError, ValueError):
         used = int((network / "netfilter/nf_conntrack_count").read_text())
-        most = int((network / "netfilter/nf_conntrack_max").read_text())
+        capacity = int((network / "netfilter/nf_conntrack_max").read_text())
         remedy = "raise net.netfilter.nf_conntrack_max, or new connections will be dropped"
-        found.append(Fill("entries for connection tracking", "", used, most, remedy))
-    return found
+        usages.append(Fill("entries for connection tracking", "", used, capacity, remedy))
+    return usages
 
 
 def local_ports() -> int:
-    """Return how many connections to one address the machine allows; 0 if that is unknown."""
+    """Return the size of the ephemeral port range; 0 if that is unknown.
+
+    This limits the number of connections from this machine to one address.
+    """
     with suppress(OSError, ValueError):
         first, last = map(int, (NETWORK / "ipv4/ip_local_port_range").read_text().split())
         return last - first + 1
@@ -36,23 +47,26 @@ def local_ports() -> int:
 
 
 def _disks(paths: Iterable[Path]) -> Iterator[Fill]:
-    devices = set()
+    """Yield the usage of space and inodes, once for each writable file system with `paths`."""
+    seen_devices = set()
     for path in paths:
         with suppress(OSError):
-            about = path.stat()
-            is_on_disk = stat.S_ISDIR(about.st_mode) or stat.S_ISREG(about.st_mode)
-            if is_on_disk and about.st_dev not in devices:
-                devices.add(about.st_dev)
-                if not (disk := os.statvfs(path)).f_flag & os.ST_RDONLY:
+            path_stat = path.stat()
+            # A log may go to a pipe or a terminal, which is on no disk.
+            is_on_disk = stat.S_ISDIR(path_stat.st_mode) or stat.S_ISREG(path_stat.st_mode)
+            if is_on_disk and path_stat.st_dev not in seen_devices:
+                seen_devices.add(path_stat.st_dev)
+                disk = os.statvfs(path)
+                if not disk.f_flag & os.ST_RDONLY:
                     yield from of_disk(path.resolve(), disk)
 
 
 def _descriptors(pids: Iterable[int]) -> Iterator[Fill]:
     for pid in pids:
         with suppress(OSError):
-            most, _ = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+            soft_limit, _ = resource.prlimit(pid, resource.RLIMIT_NOFILE)
             folder = Path(f"/proc/{pid}/fd")
             # Since Linux 6.2, this folder's size is the number of open descriptors.
             used = folder.stat().st_size or len(os.listdir(folder))
             remedy = "raise LimitNOFILE= or `ulimit -n`, or new clients will wait"
-            yield Fill("file descriptors", "", used, most, remedy)
+            yield Fill("file descriptors", "", used, soft_limit, remedy)

@@ -1,4 +1,8 @@
-"""Checks that a witness can make on its own machine, to decide whether to load its monitoring."""
+"""Offers cheap checks by which a witness decides whether it has to load its monitoring.
+
+A witness is a member that votes, but serves no clients. It starts without the monitoring code, and
+loads that once its admin API gets a request, or a check finds something to report.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -23,24 +27,27 @@ class MemberParts:
 
     mesh: Mesh
     voting: "NodeValues | None"
+    """This node's part in the consensus on replicated values; None if it has none."""
     reloader: Reloader
     upgrader: Upgrader
     certificate_watch: CertificateWatch
     absent: AbsentAddresses
+    """The addresses that the node should listen on, but that the machine does not have."""
     directory: StoreDirectory
 
     def has_disk_fault(self) -> bool:
-        """Return whether votes cannot be saved, a store was set aside, or the disk hangs."""
+        """Return whether votes cannot be saved, a store is damaged, or the disk hangs."""
         return bool(
             (self.voting and self.voting.shared.degraded) or self.directory.unusable
         ) or any(
-            each.check is Check.DISK_HUNG and self.mesh.name in each.members
-            for each in self.mesh.fitness.diagnoses()
+            diagnosis.check is Check.DISK_HUNG and self.mesh.name in diagnosis.members
+            for diagnosis in self.mesh.fitness.diagnoses()
         )
 
     def has_failed_change(self) -> bool:
         """Return whether a reload, an upgrade or the replacement of a credential has failed."""
         failure = self.reloader.last_failure or self.upgrader.failed_at
+        # After a theft of the cluster's secret, the secrets file may still lack the new one.
         lacks_secret = self.mesh.keys and self.mesh.keys.lacks_new_secret
         return bool(failure or lacks_secret or self.reloader.credentials.refused)
 
@@ -48,9 +55,10 @@ class MemberParts:
         """Return whether a certificate, a CA or a revocation list needs attention."""
         dates = self.reloader.dates
         now = utc_now()
-        expires = any(each.warning(now) for each in dates.lifetimes)
-        return bool(expires or dates.of_trust(now) or self.certificate_watch.warnings)
+        has_validity_warning = any(lifetime.warning(now) for lifetime in dates.lifetimes)
+        # `of_trust` returns the warnings about CAs and revocation lists.
+        return bool(has_validity_warning or dates.of_trust(now) or self.certificate_watch.warnings)
 
     def is_near_limit(self) -> bool:
         """Return whether the disk or the connection-tracking table is nearly full."""
-        return any(each.is_near() for each in measure([self.directory.path], []))
+        return any(usage.is_near() for usage in measure([self.directory.path], []))

@@ -1,8 +1,8 @@
 """Feeds a node's counters to the outage detector, and picks the outages that this node reports.
 
-A 404 may come from a scanner, or from a release that has lost a page. To tell them apart, the node
-remembers what it has served before (the *past*), and keeps that in a file across restarts. Clients
-are counted by label set: a node, listener, route, pool and backend.
+A 404 may come from a scanner, or from a deployment that has lost a page. To tell them apart, the
+node remembers which pages it has served before, and keeps that history in a file across restarts.
+Clients are counted by label set: a combination of node, listener, route, pool and backend.
 """
 
 import time
@@ -35,14 +35,19 @@ from meshlb.node.serving import Serving
 from meshlb.outcomes import NAME_SERVER, REDIS_PORT, ClientSample, Reason, Remark
 
 STEP_S: Final = 2.0
+"""How often the counters are read and fed to the detector."""
 
 PAST_FILE: Final = "served"
+"""The file in the data directory with the served pages and the detector's baselines."""
 
 SAVE_S_MAX: Final = 3_600.0
-"""The past is saved when the total time with traffic has grown by a third, or by this much."""
+"""The history is saved when the total time with traffic has grown by a third, or by this much."""
 
 ROUTES_COMPARED_MAX: Final = 100
-"""More routes get no checksum, which would delay clients; they count as changed at each start."""
+"""The most routes for which the settings get a checksum; computing more would delay clients.
+
+Settings without a checksum count as changed at each start.
+"""
 
 CHANGES: Final = (
     "configuration reloaded",
@@ -55,10 +60,10 @@ CHANGES: Final = (
 
 
 class OutageWatch:
-    """Watches for clients that fail.
+    """Polls the outcomes of this node's clients, and passes them on to outage detection.
 
     Attributes:
-        clients: the counts of the last minutes, at all nodes.
+        clients: the numbers of served and failed clients in the last minutes, at all nodes.
     """
 
     def __init__(
@@ -72,7 +77,13 @@ class OutageWatch:
         folder: Path,
         may_jump: Callable[[], bool],
     ) -> None:
-        """`may_jump` is true while an upgrade may still add the old process's counts to ours."""
+        """Prepare the detection, which `run` starts.
+
+        Args:
+            folder: the directory for the history file.
+            may_jump: returns True while an upgrade may still add the old process's counts to ours,
+                which would look like a burst of clients.
+        """
         self._mesh = mesh
         self._serving = serving
         self._reloader = reloader
@@ -83,18 +94,21 @@ class OutageWatch:
         self.clients = RecentClients(mesh, detector)
         self._past = ServedBefore()
         self._sampled: set[tuple[str, str]] = set()
+        """The (listener, packed sample) pairs of the last step, so that none is judged twice."""
         self._settings: object = None
+        """The settings at the previous step; a reload replaces that object."""
         self._busy_s = self._saved_busy_s = 0.0
+        """The total length of the steps that had traffic: now, and at the last save."""
 
     async def run(self) -> None:
-        """Take a step every `STEP_S` until cancelled, and keep the past for the next start."""
+        """Read the counters every `STEP_S` until cancelled, and save the history for a restart."""
         file = HistoryFile(self._folder / PAST_FILE)
         # The file may be missing, or have another form.
         with Contained("outage detection"), suppress(TypeError, ValueError):
-            pages, habits, checksum = await in_own_thread(file.load)
+            pages, baselines, saved_checksum = await in_own_thread(file.load)
             self._past.restore(pages)
-            is_same = 0 != checksum == self._checksum()
-            self._detector.resume(habits, time.monotonic(), has_same_settings=is_same)
+            has_same_settings = saved_checksum != 0 and saved_checksum == self._checksum()
+            self._detector.resume(baselines, time.monotonic(), has_same_settings=has_same_settings)
         try:
             await keep_running("outage detection", self._take_steps, file)
         finally:
@@ -104,89 +118,129 @@ class OutageWatch:
     async def _take_steps(self, file: HistoryFile) -> None:
         self._step()
         while True:
+            # This keeps calling `_step`, and returns only when a save is due.
             await alarms.until(self._step, STEP_S)
             self._saved_busy_s = self._busy_s
             await file.save(self._packed())
 
     def _packed(self) -> list[object]:
+        """Return the content of the history file: pages, baselines, and the settings' checksum."""
         detector = self._detector
-        is_tried = self._serving.plane.settings is self._settings and detector.are_settings_tried()
-        return [self._past.pack(), detector.habits(), self._checksum() if is_tried else 0]
+        # Settings that are not known to work get no checksum, so a restart treats them as changed.
+        are_proven = (
+            self._serving.plane.settings is self._settings and detector.are_settings_tried()
+        )
+        return [self._past.pack(), detector.habits(), self._checksum() if are_proven else 0]
 
     def _checksum(self) -> int:
         """Return a checksum of the settings that decide which clients get in; 0 if unknown."""
         listeners = self._serving.plane.settings.listeners
-        if sum(1 + len(each.routes) for each in listeners) > ROUTES_COMPARED_MAX:
+        if sum(1 + len(listener.routes) for listener in listeners) > ROUTES_COMPARED_MAX:
             return 0
         return crc32(ascii((listeners, self._reloader.settings.dns)).encode())
 
     def _step(self) -> bool:
-        """Check new outcomes for outages; return whether the past is due to be saved."""
+        """Check new outcomes for outages; return whether the history is due to be saved."""
         now = time.monotonic()
-        before = self._settings
+        previous_settings = self._settings
         self._settings = self._serving.plane.settings
-        if before is not None and before is not self._settings:
+        if previous_settings is not None and previous_settings is not self._settings:
             self._detector.note_reload(now)
+
         proxy = self._serving.counters().proxy
         totals = None if self._may_jump() else self._totals(proxy)
         self.clients.step(totals, now, partial(self._reclassified, proxy, now))
-        return self._busy_s - self._saved_busy_s > min(self._saved_busy_s / 3, SAVE_S_MAX)
+
+        unsaved_s = self._busy_s - self._saved_busy_s
+        return unsaved_s > min(self._saved_busy_s / 3, SAVE_S_MAX)
 
     def _reclassified(
-        self, proxy: ProxyCounters, now: float, grown: Mapping[RowKey, int]
+        self, proxy: ProxyCounters, now: float, new_counts: Mapping[RowKey, int]
     ) -> Mapping[RowKey, int]:
-        keys = [(name, key) for name, each in proxy.listeners.items() for key in each.samples]
-        fresh = [
-            (name, ClientSample.unpack(key))
-            for name, key in keys
-            if (name, key) not in self._sampled
+        """Return the new counts, with remarks such as "slow" added from the history of each page.
+
+        Listeners sample a few of their clients, and these samples show which pages were requested.
+        """
+        samples = [
+            (listener, packed)
+            for listener, counters in proxy.listeners.items()
+            for packed in counters.samples
         ]
-        self._sampled = set(keys)
-        if not (grown or fresh):
-            return grown
+        new_samples = [
+            (listener, ClientSample.unpack(packed))
+            for listener, packed in samples
+            if (listener, packed) not in self._sampled
+        ]
+        self._sampled = set(samples)
+        if not (new_counts or new_samples):
+            return new_counts
         self._busy_s += STEP_S
-        claim = Reason.OWN_CERT_EXPIRED.label
-        is_false = any(key[4] == claim for key in grown) and self._are_certificates_valid()
-        failing = {at.service for each in self._detector.outages() for at in each.label_sets}
+
+        # A client may claim in a TLS alert that our certificate has expired. If all certificates
+        # are valid, that is the client's fault. The last part of a row's key is its outcome.
+        cert_expired = Reason.OWN_CERT_EXPIRED.label
+        is_false_claim = (
+            any(key[4] == cert_expired for key in new_counts) and self._are_certificates_valid()
+        )
+        in_outage = {
+            label_set.service
+            for outage in self._detector.outages()
+            for label_set in outage.label_sets
+        }
+        false_claims = [cert_expired] if is_false_claim else []
         return self._past.remarked(
-            grown, fresh, now, in_outage=failing, false_claims=[claim] * is_false
+            new_counts, new_samples, now, in_outage=in_outage, false_claims=false_claims
         )
 
     def _are_certificates_valid(self) -> bool:
+        """Return whether there are certificates, and neither they nor their issuers are invalid."""
         now = utc_now()
-        known = self._reloader.dates.lifetimes
-        return bool(known) and all(
-            not each.fault(now) and now <= (each.chain_ends or now) for each in known
+        lifetimes = self._reloader.dates.lifetimes
+        return bool(lifetimes) and all(
+            not lifetime.fault(now) and now <= (lifetime.chain_ends or now)
+            for lifetime in lifetimes
         )
 
     def _totals(self, proxy: ProxyCounters) -> dict[RowKey, int]:
+        """Return the clients since the start, by listener, route, pool, backend and outcome."""
         rows = [*client_outcomes(self._ports, proxy)]
-        for name, each in proxy.listeners.items():
-            brief = each.outcome_rows(each.brief_tunnels)
-            rows += [(name, row._replace(reason=Remark.BRIEF)) for row in brief]
-        return {(name, it.route, it.pool, it.backend, it.reason): it.clients for name, it in rows}
+        # Tunnels that a backend has closed at once count as served, and again in a separate row.
+        for listener, counters in proxy.listeners.items():
+            brief_rows = counters.outcome_rows(counters.brief_tunnels)
+            rows += [(listener, row._replace(reason=Remark.BRIEF)) for row in brief_rows]
+        return {
+            (listener, row.route, row.pool, row.backend, row.reason): row.clients
+            for listener, row in rows
+        }
 
     def outages(self) -> list[Outage]:
-        """Return the outages that clients of this node have met, dated by the wall clock."""
-        ahead_s = time.time() - time.monotonic()
+        """Return the outages that still affect this node's clients, with wall-clock start times."""
+        wall_offset_s = time.time() - time.monotonic()
         return [
-            outage._replace(since=outage.since + ahead_s)
+            outage._replace(since=outage.since + wall_offset_s)
             for outage in self._detector.outages()
             if any(self._can_recur(outage, label_set) for label_set in outage.label_sets)
         ]
 
     def _can_recur(self, outage: Outage, label_set: TrafficScope) -> bool:
-        """Return False if `label_set` is another node's, or is known to be repaired or removed."""
-        listeners = (each.name for each in self._serving.plane.settings.listeners)
+        """Return whether further clients of this node may still fail at `label_set`.
+
+        That is not so if the label set is another node's, or is known to be repaired or removed.
+        """
+        listener_names = (listener.name for listener in self._serving.plane.settings.listeners)
         if label_set.node != self._mesh.name or label_set.listener not in (
             REDIS_PORT,
             NAME_SERVER,
-            *listeners,
+            *listener_names,
         ):
             return False
+
         if (pool := self._serving.plane.pools.get(PoolName(label_set.pool))) is None:
+            # Either the clients never reached a pool, or their pool has been removed.
             return not label_set.pool
         if outage.reasons[0] in WITHOUT_BACKEND:
+            # The pool had no reachable backend. It is repaired if one has come up since the last
+            # failure.
             return not any(
                 backend.accepts_new and backend.state_since > outage.last
                 for backend in pool.backends.values()
@@ -194,26 +248,30 @@ class OutageWatch:
         return True
 
     def tls_files(self, label_set: TrafficScope) -> set[Path]:
-        """Return the files for TLS of the pool at `label_set`, or else of its listener."""
+        """Return the TLS files of the pool in `label_set`, or else those of its listener."""
         settings = self._reloader.settings
         if (pool := settings.pools.get(PoolName(label_set.pool))) is not None:
             return set(_files_in(pool.tls))
-        own = (each.tls for each in settings.listeners if each.name == label_set.listener)
-        return set(_files_in(tuple(own)))
+        tls_tables = (
+            listener.tls for listener in settings.listeners if listener.name == label_set.listener
+        )
+        return set(_files_in(tuple(tls_tables)))
 
 
 def _files_in(value: object) -> Iterator[Path]:
+    """Yield the paths in a configuration value, searching its tables and tuples recursively."""
     if isinstance(value, Path):
         yield value
     elif isinstance(value, Table | tuple):
-        for each in vars(value).values() if isinstance(value, Table) else value:
-            yield from _files_in(each)
+        children = vars(value).values() if isinstance(value, Table) else value
+        for child in children:
+            yield from _files_in(child)
 
 
 def recent_changes() -> list[RecentChange]:
     """Return the recent reloads, upgrades and overrides, oldest first."""
-    changes = (each for each in recent.all() if each.event.startswith(CHANGES))
+    changes = (event for event in recent.all() if event.event.startswith(CHANGES))
     return [
-        RecentChange(each.at, each.text, *map(each.fields.get, ("changes", "pool", "split")))
-        for each in event_views(changes, "", EVENTS_MAX)
+        RecentChange(event.at, event.text, *map(event.fields.get, ("changes", "pool", "split")))
+        for event in event_views(changes, "", EVENTS_MAX)
     ]

@@ -1,6 +1,7 @@
-"""Which listeners are overloaded: their new clients have lately waited long, or were shed.
+"""Detects overloaded listeners, whose new clients have recently waited long, or were shed.
 
-Each process counts such clients in `proxy.admission.overload_queue`; this module judges the sums.
+When a process is short of CPU, new clients wait in a queue (`proxy.admission.overload_queue`), and
+may be rejected (shed). Each process counts such clients; this module judges the node's totals.
 """
 
 from collections import deque
@@ -13,7 +14,7 @@ from meshlb.counters import BUCKETS_S, ListenerCounters
 from meshlb.monitoring.findings.finding import ERROR, Finding, FindingType
 
 LATE_S: Final = 1.0
-"""A client that has waited longer than this for its turn is late; one of `BUCKETS_S`."""
+"""A client that has waited longer than this in the queue is late. It must be one of `BUCKETS_S`."""
 
 AFFECTED_MIN: Final = 10
 """This many late clients, or shed clients, make a listener overloaded; fewer are noise."""
@@ -30,12 +31,15 @@ log = structlog.get_logger()
 
 
 class _Totals(NamedTuple):
+    """The numbers of a listener's clients that were late, and that were shed."""
+
     late: int = 0
     shed: int = 0
 
     @classmethod
     def of(cls, counters: ListenerCounters) -> "_Totals":
         waits = counters.waits.counts
+        # The buckets are cumulative: all waits, minus those of at most `LATE_S`.
         return cls(waits[-1] - waits[BUCKETS_S.index(LATE_S)], counters.shed.total())
 
 
@@ -44,46 +48,52 @@ class Overload:
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, dict[str, _Totals]]] = deque(maxlen=2)
+        """The last two samples, oldest first: the time of each, and its totals by listener."""
         self._logged: set[str] = set()
+        """The listeners that were last logged as overloaded."""
 
     def sample(self, listeners: Mapping[str, ListenerCounters], now: float) -> None:
-        """Log which listeners have become overloaded or have recovered, and keep the counters."""
-        self._samples.append((now, {name: _Totals.of(each) for name, each in listeners.items()}))
-        found = self._overloaded(listeners)
-        for name in sorted(found.keys() - self._logged):
+        """Record the counters, and log which listeners have become overloaded or have recovered."""
+        self._samples.append(
+            (now, {name: _Totals.of(counters) for name, counters in listeners.items()})
+        )
+        overloaded = self._overloaded(listeners)
+        for name in sorted(overloaded.keys() - self._logged):
             log.warning(
                 "listener overloaded",
                 listener=name,
                 waiting=listeners[name].waiting,
-                late=found[name].late,
-                shed=found[name].shed,
+                late=overloaded[name].late,
+                shed=overloaded[name].shed,
             )
-        for name in sorted(self._logged - found.keys()):
+        for name in sorted(self._logged - overloaded.keys()):
             log.info("listener no longer overloaded", listener=name)
-        self._logged = set(found)
+        self._logged = set(overloaded)
 
     def findings(self, listeners: Mapping[str, ListenerCounters], now: float) -> list[Finding]:
-        """Return a finding for each listener that is overloaded, or has just been."""
+        """Return a finding (a problem to report) for each listener that was recently overloaded."""
         return [
             OVERLOADED(
                 listener=name,
                 for_s=now - self._samples[0][0],
                 late_s=LATE_S,
                 waiting=listeners[name].waiting,
-                **lately._asdict(),
+                **recent._asdict(),
             )
-            for name, lately in self._overloaded(listeners).items()
+            for name, recent in self._overloaded(listeners).items()
         ]
 
     def _overloaded(self, listeners: Mapping[str, ListenerCounters]) -> dict[str, _Totals]:
-        """Return the late and shed clients of each overloaded listener."""
+        """Return the recent numbers of late and shed clients of each overloaded listener."""
         if not self._samples:
             return {}
-        found = {}
+        overloaded = {}
         for name, counters in listeners.items():
             totals = _Totals.of(counters)
-            before = self._samples[0][1].get(name, _Totals())
-            lately = _Totals(max(0, totals.late - before.late), max(0, totals.shed - before.shed))
-            if max(lately) >= AFFECTED_MIN:
-                found[name] = lately
-        return found
+            baseline = self._samples[0][1].get(name, _Totals())
+            recent = _Totals(
+                max(0, totals.late - baseline.late), max(0, totals.shed - baseline.shed)
+            )
+            if max(recent) >= AFFECTED_MIN:
+                overloaded[name] = recent
+        return overloaded

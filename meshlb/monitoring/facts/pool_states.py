@@ -16,9 +16,10 @@ class PoolStates:
 
     Attributes:
         backends: the number of backends in each state.
-        down: the backends that are down in pools whose clients are still served, except standbys.
+        down: by pool, the backends that are down, if the pool's clients are still served. Standbys,
+            which fail their checks on purpose, are left out.
         degraded_pools: the pools with a backend that is not up.
-        unserved: why requests for some pools fail or are queued.
+        unserved: by pool, the finding that says why its requests fail or are queued.
     """
 
     backends: Counter[BackendState] = field(default_factory=Counter)
@@ -27,22 +28,31 @@ class PoolStates:
     unserved: dict[str, Finding] = field(default_factory=dict)
 
     def add(self, pools: Iterable[Pool], covered: Collection[PoolName]) -> None:
-        """Count the backends of `pools`. A `covered` pool has a working substitute in its split."""
-        states: list[BackendState] = []
+        """Add the backends of `pools` to the summary.
+
+        Args:
+            covered: the unavailable pools whose clients can use another pool of their split.
+        """
+        all_states: list[BackendState] = []
         for pool in pools:
-            own = [backend.state for backend in pool.backends.values()]
-            states += own
-            if own.count(BackendState.UP) == len(own):
+            states = [backend.state for backend in pool.backends.values()]
+            all_states += states
+            if states.count(BackendState.UP) == len(states):
                 continue
             self.degraded_pools.append(pool.name)
-            if BackendState.UP in own or pool.name in covered:
-                named = (it for it in pool.backends.items() if it[1].state is BackendState.DOWN)
-                if down := tuple(name for name, backend in named if not backend.is_standby):
+
+            # A pool that cannot serve at all is reported in `unserved` instead.
+            is_still_served = BackendState.UP in states or pool.name in covered
+            if is_still_served:
+                down_backends = (
+                    item for item in pool.backends.items() if item[1].state is BackendState.DOWN
+                )
+                if down := tuple(name for name, backend in down_backends if not backend.is_standby):
                     self.down[pool.name] = down
-        self.backends.update(states)
+        self.backends.update(all_states)
 
     def keep_only(self, pools: Collection[str]) -> None:
-        """Forget the faults of pools that were removed during the scan."""
-        self.down = {name: each for name, each in self.down.items() if name in pools}
+        """Forget the faults of all pools but `pools`; the others were removed during the scan."""
+        self.down = {name: backends for name, backends in self.down.items() if name in pools}
         self.degraded_pools = [name for name in self.degraded_pools if name in pools]
-        self.unserved = {name: each for name, each in self.unserved.items() if name in pools}
+        self.unserved = {name: finding for name, finding in self.unserved.items() if name in pools}

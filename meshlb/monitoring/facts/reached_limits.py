@@ -1,12 +1,14 @@
-"""The limits that operators may run into: which are near or reached, and with which effect.
+"""Tracks the limits that operators may run into: which are near or reached, and with which effect.
 
 The code that enforces a limit only counts. This module polls the counts, and logs when a limit is
 reached and when it no longer is; meanwhile `meshlb status`, `meshlb doctor` and a metric show it.
 docs/architecture.md lists the limits.
 
-There are two polls. `uses` yields a `LimitUsage` for each limit, from which `check` finds those
-that are *reached*. `fills` and `_measure_files` yield a `Fill` (amount used and capacity) for each
-resource that fills up gradually, from which `look_ahead` finds those that are *near*.
+There are two polls:
+
+* `uses` yields a `LimitUsage` for each limit, from which `check` finds those that are reached.
+* `fills` and `_measure_files` yield a `Fill` (amount used and capacity) for each resource that
+  fills up gradually, such as a disk. From these, `look_ahead` finds those that are nearly full.
 """
 
 import os
@@ -49,18 +51,19 @@ from meshlb.views import LimitView
 from meshlb.workers.scoreboard import BACKENDS_MAX
 
 CHECK_EVERY_S: Final = 5.0
+"""How often to look for limits that are reached."""
 
 SHOWN_S: Final = 900.0
 """How long a limit stays listed as reached after it last refused or dropped something."""
 
 RECENT_S: Final = 30.0
-"""How long after that a limit may still explain why the node runs late."""
+"""For this long after a limit was last reached, it may still explain why the node is slow."""
 
 MEASURE_EVERY_S: Final = 10.0
 """How often to look for limits that are near; two checks in a row must agree, to ignore bursts."""
 
 RELIEF: Final = 1.25
-"""Hysteresis: a near limit stays near until this multiple of its margin is free again."""
+"""A near limit stays listed until the free amount exceeds this multiple of its warning margin."""
 
 FLOW_REMEDIES: Final = {
     FlowBound.MAX_CONNECTIONS: "raise `max_connections`",
@@ -68,6 +71,7 @@ FLOW_REMEDIES: Final = {
     FlowBound.PORT_RANGE: "widen net.ipv4.ip_local_port_range and reload",
     FlowBound.FREE_PORTS: "widen net.ipv4.ip_local_port_range",
 }
+"""The advice for each kind of limit on the UDP flows of a listener."""
 
 log = structlog.get_logger()
 
@@ -76,42 +80,48 @@ class LimitUsage(NamedTuple):
     """The current use of one limit."""
 
     limit: str
+    """The name of the limit, as operators see it."""
     where: str
     """The pool, listener or backend to which the limit applies; empty for the whole node."""
     most: int
+    """The value of the limit."""
     is_reached: bool
-    """Whether the limit is reached right now; `times` reveals brief excesses."""
+    """Whether the limit is reached right now. A brief excess between polls shows only in `times`.
+    """
     times: int
-    """How often the limit was exceeded since the start."""
+    """How often the limit was exceeded since the start; 0 if that is not counted."""
     beyond: str
-    """What happens to anything beyond the limit."""
+    """A sentence for operators that says what happens to anything beyond the limit."""
     about: Mapping[str, str] = MappingProxyType({})
     """`where` in structured form, such as `{"pool": "app", "backend": "web1"}`."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimitedParts:
-    """The parts that enforce limits."""
+    """The parts of a node that enforce limits."""
 
     mesh: Mesh
     store: LmdbPins
     serving: Serving
     ports: OwnPorts
+    """The Redis port and the name server."""
     reloader: Reloader
     folder: Path
+    """The node's data directory."""
 
 
 class ReachedLimits:
-    """The limits that one node has reached."""
+    """Polls the limits of one node, and remembers which are near or reached."""
 
     def __init__(self, parts: LimitedParts) -> None:
         self._parts = parts
         self._checked_at = 0.0
         self._times: dict[tuple[str, str], int] = {}
+        """How often each limit had been exceeded at the previous check, by (limit, where)."""
         self._reached: dict[tuple[str, str], tuple[float, LimitUsage]] = {}
         """The reached limits by (limit, where): when each was last reached, and its usage then."""
         self._near: dict[tuple[str, str], tuple[bool, Fill]] = {}
-        """The near limits by (limit, where); the flag is True if two checks in a row agree."""
+        """The near limits by (limit, where): whether two checks in a row agree, and the usage."""
 
     async def run(self) -> None:
         """Check the limits every few seconds until cancelled."""
@@ -121,244 +131,284 @@ class ReachedLimits:
 
     def _tick(self) -> float:
         self.check(trio.current_time(), uses(self._parts))
-        return CHECK_EVERY_S
+        return CHECK_EVERY_S  # The delay until `alarms.repeat` calls this again.
 
     async def _measure(self) -> None:
+        """Look for limits that are near, every `MEASURE_EVERY_S`."""
         parts = self._parts
 
-        def measure_or_report(has_buffered: bool, pids: list[int]) -> Iterable[Fill] | None:
+        def measure_or_report(has_buffered_to_disk: bool, pids: list[int]) -> Iterable[Fill] | None:
             with Contained("checks of limits"):
-                return _measure_files(parts, has_buffered, pids)
-            return None
+                return _measure_files(parts, has_buffered_to_disk, pids)
+            return None  # `Contained` has logged and swallowed an exception.
 
         while True:
-            pids = [os.getpid(), *(each.pid for each in parts.serving.workers if each.pid)]
-            has_buffered = bool(parts.serving.counters().proxy.buffers.written_bytes)
-            of_machine = None
+            pids = [os.getpid(), *(worker.pid for worker in parts.serving.workers if worker.pid)]
+            has_buffered_to_disk = bool(parts.serving.counters().proxy.buffers.written_bytes)
+            machine_usages = None
+            # A network file system may block, so the files are measured in a thread.
             with suppress(RuntimeError):  # No thread can be started right now.
-                of_machine = await trio.to_thread.run_sync(
-                    measure_or_report, has_buffered, pids, abandon_on_cancel=True
+                machine_usages = await trio.to_thread.run_sync(
+                    measure_or_report, has_buffered_to_disk, pids, abandon_on_cancel=True
                 )
-            if of_machine is not None:
-                self.look_ahead([*of_machine, *fills(parts)])
+            if machine_usages is not None:
+                self.look_ahead([*machine_usages, *fills(parts)])
             await trio.sleep(MEASURE_EVERY_S)
 
-    def look_ahead(self, found: Iterable[Fill]) -> None:
-        """Note which limits are near."""
-        before = self._near
+    def look_ahead(self, usages: Iterable[Fill]) -> None:
+        """Record which of the measured resources are nearly used up."""
+        previous = self._near
         self._near = {}
-        for fill in found:
-            name = fill.limit, fill.where
-            if fill.is_near(RELIEF if name in before else 1.0):
-                self._near[name] = name in before, fill
+        for usage in usages:
+            key = usage.limit, usage.where
+            was_near = key in previous
+            if usage.is_near(RELIEF if was_near else 1.0):
+                self._near[key] = was_near, usage
 
     def near(self, *, is_reached: bool = False) -> list[Fill]:
-        """Return the near limits not reported as reached; with `is_reached`, those that are."""
+        """Return the limits that were near in two checks in a row, and are not reached yet.
+
+        With `is_reached`, return instead those of them that are also reported as reached.
+        """
         near = self._near.items()
         return [
-            fill for name, (lasts, fill) in near if lasts and is_reached == (name in self._reached)
+            usage
+            for key, (is_confirmed, usage) in near
+            if is_confirmed and is_reached == (key in self._reached)
         ]
 
-    def check(self, now: float, found: Iterator[LimitUsage]) -> None:
-        """Note which limits are reached, and log changes."""
+    def check(self, now: float, usages: Iterator[LimitUsage]) -> None:
+        """Record which limits are reached, and log each change."""
         self._checked_at = now
-        before = self._times
+        previous_counts = self._times
         self._times = {}
-        for use in found:
-            name = use.limit, use.where
-            grows = use.times > before.get(name, 0)
-            self._times[name] = use.times
-            if use.is_reached or grows:
-                if name not in self._reached:
+        for usage in usages:
+            key = usage.limit, usage.where
+            was_exceeded_again = usage.times > previous_counts.get(key, 0)
+            self._times[key] = usage.times
+            if usage.is_reached or was_exceeded_again:
+                if key not in self._reached:
                     log.warning(
                         "limit reached; `most` is its value, `beyond` says what happens to the"
                         " excess",
-                        limit=use.limit,
-                        where=use.where,
-                        most=use.most,
-                        beyond=use.beyond,
+                        limit=usage.limit,
+                        where=usage.where,
+                        most=usage.most,
+                        beyond=usage.beyond,
                     )
-                self._reached[name] = now, use
-        for name, (at, use) in list(self._reached.items()):
-            if at < now - (SHOWN_S if use.times else 0.0):
-                del self._reached[name]
-                log.info("limit no longer reached", limit=use.limit, where=use.where)
+                self._reached[key] = now, usage
+
+        # A limit that has refused or dropped something stays listed for a while. Any other limit
+        # is removed as soon as it is no longer reached.
+        for key, (reached_at, usage) in list(self._reached.items()):
+            if reached_at < now - (SHOWN_S if usage.times else 0.0):
+                del self._reached[key]
+                log.info("limit no longer reached", limit=usage.limit, where=usage.where)
 
     def view(self) -> tuple[LimitView, ...]:
         """Return the limits that are reached."""
         return tuple(
             LimitView(
-                limit=use.limit,
-                where=use.where,
-                most=use.most,
-                beyond=use.beyond,
-                about=dict(use.about),
-                is_recent=self._checked_at <= at + RECENT_S,
+                limit=usage.limit,
+                where=usage.where,
+                most=usage.most,
+                beyond=usage.beyond,
+                about=dict(usage.about),
+                is_recent=self._checked_at <= reached_at + RECENT_S,
             )
-            for at, use in self._reached.values()
+            for reached_at, usage in self._reached.values()
         )
 
 
-def _written_paths(parts: LimitedParts, has_buffered: bool) -> list[Path]:
-    """Return where the node keeps its data, its logs and its buffers."""
+def _written_paths(parts: LimitedParts, has_buffered_to_disk: bool) -> list[Path]:
+    """Return the paths to which the node writes its data, its logs and its buffered bodies."""
     settings = parts.reloader.settings
-    logs = [each.access_log for each in settings.logging_tables.values()]
+    logs = [table.access_log for table in settings.logging_tables.values()]
     buffers = settings.node.buffers.directory
-    if buffers is None and has_buffered:
+    # The default directory matters only once a body has been buffered on the disk.
+    if buffers is None and has_buffered_to_disk:
         buffers = default_directory()
-    named = parts.folder, *logs, buffers, Path("/dev/stdout"), Path("/dev/stderr")
-    return [each for each in named if isinstance(each, Path)]
+    candidates = parts.folder, *logs, buffers, Path("/dev/stdout"), Path("/dev/stderr")
+    return [path for path in candidates if isinstance(path, Path)]
 
 
 def fills(parts: LimitedParts) -> Iterator[Fill]:
-    """Yield the use of the node's own limits that are approached gradually."""
+    """Yield the usage of those of the node's own limits that fill up gradually."""
     settings = parts.reloader.settings
     proxy = parts.serving.counters().proxy
-    flow_limits = {each.name: each.flow_limit for each in parts.serving.plane.listeners.for_udp}
-    for each in settings.listeners:
-        if (counted := proxy.listeners.get(each.name)) is None:
+    flow_limits = {udp.name: udp.flow_limit for udp in parts.serving.plane.listeners.for_udp}
+    for listener in settings.listeners:
+        if (counters := proxy.listeners.get(listener.name)) is None:
             continue
-        where = f"listener {each.name}"
-        if (limit := flow_limits.get(each.name)) is not None:
+        where = f"listener {listener.name}"
+        if (limit := flow_limits.get(listener.name)) is not None:
             remedy = f"{_flow_remedy(limit)}, or new flows will end older ones"
-            yield Fill(_flow_limit_name(limit), where, counted.connections, limit.most, remedy)
+            yield Fill(_flow_limit_name(limit), where, counters.connections, limit.most, remedy)
         else:
             remedy = "raise it, or new clients will wait"
-            yield Fill("max_connections", where, counted.connections, each.max_connections, remedy)
-    if any(each.connections for each in proxy.listeners.values()):
+            yield Fill(
+                "max_connections", where, counters.connections, listener.max_connections, remedy
+            )
+
+    if any(counted.connections for counted in proxy.listeners.values()):
         yield from port_fills(parts.serving.plane.pools.values(), local_ports())
+
     used = proxy.buffers.disk_bytes
-    most = settings.node.buffers.disk_bytes
-    yield Fill("bytes of buffered bodies on the disk", "", used, most, "raise `node.buffers.disk`")
+    capacity = settings.node.buffers.disk_bytes
+    yield Fill(
+        "bytes of buffered bodies on the disk", "", used, capacity, "raise `node.buffers.disk`"
+    )
+
     if parts.ports.values is not None:
-        shared = parts.ports.values.shared
+        redis_data = parts.ports.values.shared
         remedy = "delete keys, or writes will be refused"
-        used = shared.size_bytes
-        most = shared.room.total_bytes
-        yield Fill("bytes of values of Redis clients", "", used, most, remedy)
+        used = redis_data.size_bytes
+        capacity = redis_data.room.total_bytes
+        yield Fill("bytes of values of Redis clients", "", used, capacity, remedy)
 
 
-def _measure_files(parts: LimitedParts, has_buffered: bool, pids: Iterable[int]) -> list[Fill]:
-    """Return the use of the machine's limits and of the stores' files; call it in a thread."""
+def _measure_files(
+    parts: LimitedParts, has_buffered_to_disk: bool, pids: Iterable[int]
+) -> list[Fill]:
+    """Return the usage of the machine's resources and of the LMDB files; call it in a thread."""
     used = parts.store.environment.used_bytes
     remedy = "shorten `ttl` of the sticky rules"
-    found = [Fill("bytes of the stick table", "", used, MAP_BYTES_MAX, remedy)]
+    store_usages = [Fill("bytes of the stick table", "", used, MAP_BYTES_MAX, remedy)]
     if parts.ports.values is not None:
         used = parts.ports.values.file_bytes
         remedy = "delete keys, or writes will be refused"
-        found.append(Fill("bytes of the file of values", "", used, MAP_BYTES_MAX, remedy))
-    return [*measure(_written_paths(parts, has_buffered), pids), *found]
+        store_usages.append(Fill("bytes of the file of values", "", used, MAP_BYTES_MAX, remedy))
+    return [*measure(_written_paths(parts, has_buffered_to_disk), pids), *store_usages]
 
 
-def port_fills(pools: Iterable[Pool], ports: int) -> Iterator[Fill]:
-    """Yield the use of local ports towards each address, which pools share; HTTP/2 needs few."""
+def port_fills(pools: Iterable[Pool], port_count: int) -> Iterator[Fill]:
+    """Yield the usage of ephemeral ports towards each backend address, summed over all pools.
+
+    Pools that speak HTTP/2 are left out, because they need few connections.
+
+    Args:
+        port_count: the size of the machine's ephemeral port range.
+    """
+    # The key also has the number of IP addresses behind a host name, as each has the whole range.
     used: Counter[tuple[str, int]] = Counter()
     for pool in pools:
-        for each in pool.backends.values() if pool.settings.protocol != "h2" else ():
-            if (in_use := each.in_use) and not isinstance(each.address, UnixAddress):
-                used[str(each.address), len(each.endpoints) or 1] += in_use
+        for backend in pool.backends.values() if pool.settings.protocol != "h2" else ():
+            if (in_use := backend.in_use) and not isinstance(backend.address, UnixAddress):
+                used[str(backend.address), len(backend.endpoints) or 1] += in_use
     remedy = "widen net.ipv4.ip_local_port_range, or add backends"
-    for (address, endpoints), count in used.items():
-        yield Fill("local ports", f"connections to {address}", count, ports * endpoints, remedy)
+    for (address, endpoint_count), count in used.items():
+        yield Fill(
+            "local ports", f"connections to {address}", count, port_count * endpoint_count, remedy
+        )
 
 
 def uses(parts: LimitedParts) -> Iterator[LimitUsage]:
-    """Yield the current use of each limit."""
+    """Yield the current usage of each limit, to find out which are reached."""
     yield from _of_names(parts)
     proxy = parts.serving.counters().proxy
     yield from _of_clients(parts, proxy)
     yield from _of_flows(parts)
 
-    def state(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
+    def gauge_limit(limit: str, most: int, used: int, beyond: str) -> LimitUsage:
+        """Describe a limit of the whole node by how much of it is in use now."""
         return LimitUsage(limit, "", most, used >= most, 0, beyond)
 
-    def counted(limit: str, most: int, times: int, beyond: str) -> LimitUsage:
+    def counter_limit(limit: str, most: int, times: int, beyond: str) -> LimitUsage:
+        """Describe a limit of the whole node by how often it was exceeded."""
         return LimitUsage(limit, "", most, False, times, beyond)
 
-    live = sum(member.is_live for member in parts.mesh.members())
-    yield state("live members", MEMBERS_LIVE_MAX, live, "further nodes are refused")
+    live_members = sum(member.is_live for member in parts.mesh.members())
+    yield gauge_limit("live members", MEMBERS_LIVE_MAX, live_members, "further nodes are refused")
+
+    # Several processes or nodes share their connection counts, for a limited number of backends.
     if parts.serving.workers or parts.reloader.settings.cluster is not None:
-        backends = sum(1 for _ in parts.serving.backends())
+        backend_count = sum(1 for _ in parts.serving.backends())
         beyond = "for the remaining backends `max_connections` is enforced per process"
         yield LimitUsage(
-            "backends counted together", "", BACKENDS_MAX, backends > BACKENDS_MAX, 0, beyond
+            "backends counted together", "", BACKENDS_MAX, backend_count > BACKENDS_MAX, 0, beyond
         )
+
+    # The quota of pins (stick-table entries) on disk has two stages. From half of it, keys that a
+    # client may have made up get only short-lived trial pins. At the limit, new pins wait in
+    # memory.
     quota = parts.store.quota
     beyond = (
         "new keys that no backend has issued are forgotten unless they come back soon; look for a"
         " client that makes up session ids, shorten `ttl`, or free space in `data_dir`"
     )
     yield LimitUsage(
-        PINS_CROWDED,
-        "",
-        quota.records_max // 2,
-        quota.is_crowded or bool(quota.trial),
-        0,
-        beyond,
+        limit=PINS_CROWDED,
+        where="",
+        most=quota.records_max // 2,
+        is_reached=quota.is_crowded or bool(quota.trial),
+        times=0,
+        beyond=beyond,
     )
     beyond = "new pins are kept only in memory; shorten `ttl`, or free space in `data_dir`"
     yield LimitUsage(PINS_AT_BOUND, "", quota.records_max, bool(quota.waiting), 0, beyond)
-    yield counted(
+    yield counter_limit(
         "pins that the disk has not taken",
         UNWRITTEN_PINS_MAX,
         parts.store.forgotten,
         "the oldest are forgotten",
     )
-    yield counted(
+    yield counter_limit(
         "lines of the log that nobody has read",
         log_output.LINES_MAX,
         log_output.dropped() + proxy.log_lines_dropped,
         "further lines are dropped",
     )
     if parts.ports.values is not None:
-        shared = parts.ports.values.shared
-        yield counted(
+        redis_data = parts.ports.values.shared
+        yield counter_limit(
             "bytes of values of Redis clients",
-            shared.room.total_bytes,
-            shared.counters.refused["OOM"],
+            redis_data.room.total_bytes,
+            redis_data.counters.refused["OOM"],
             "writes are refused",
         )
 
 
 def _of_names(parts: LimitedParts) -> Iterator[LimitUsage]:
-    """Yield the use of the limits on addresses found by DNS."""
+    """Yield the usage of the limits on the number of addresses that DNS may return."""
     plane = parts.serving.plane
     for name, left_out in plane.backend_watch.discoverer.left_out().items():
         yield LimitUsage(
-            "backends found by a name",
-            f"pool {name}",
-            FOUND_MAX,
-            True,
-            0,
-            f"{left_out:,} more get no requests; the same ones on all nodes",
-            {"pool": name},
+            limit="backends found by a name",
+            where=f"pool {name}",
+            most=FOUND_MAX,
+            is_reached=True,
+            times=0,
+            beyond=f"{left_out:,} more get no requests; the same ones on all nodes",
+            about={"pool": name},
         )
     for (pool, backend), left_out in plane.backend_watch.resolver.left_out().items():
         yield LimitUsage(
-            "addresses of a backend's name",
-            f"backend {backend} of pool {pool}",
-            ENDPOINTS_MAX,
-            left_out > 0,
-            0,
-            f"{left_out:,} more get no requests",
-            {"pool": pool, "backend": backend},
+            limit="addresses of a backend's name",
+            where=f"backend {backend} of pool {pool}",
+            most=ENDPOINTS_MAX,
+            is_reached=left_out > 0,
+            times=0,
+            beyond=f"{left_out:,} more get no requests",
+            about={"pool": pool, "backend": backend},
         )
 
 
 def _of_flows(parts: LimitedParts) -> Iterator[LimitUsage]:
-    """Yield the limits that have ended UDP flows."""
-    found: dict[tuple[str, str], LimitUsage] = {}
+    """Yield the usage of the limits that have caused UDP flows to be evicted."""
+    usages: dict[tuple[str, str], LimitUsage] = {}
     for listener in parts.serving.plane.listeners.for_udp:
-        for limit, flows in listener.evictions.items():
-            name = _flow_limit_name(limit), "" if limit.is_shared else f"listener {listener.name}"
-            times = flows + (found[name].times if name in found else 0)
+        for limit, evicted in listener.evictions.items():
+            # A limit that all listeners share is reported once, with the sum of their evictions.
+            where = "" if limit.is_shared else f"listener {listener.name}"
+            key = _flow_limit_name(limit), where
+            times = evicted + (usages[key].times if key in usages else 0)
             beyond = (
                 "each new UDP flow ends the one that was silent longest, which costs CPU time;"
                 f" {_flow_remedy(limit)}"
             )
             about = {"listener": listener.name, **OF_FLOWS}
-            found[name] = LimitUsage(*name, limit.most, False, times, beyond, about)
-    yield from found.values()
+            usages[key] = LimitUsage(*key, limit.most, False, times, beyond, about)
+    yield from usages.values()
 
 
 def _flow_limit_name(limit: FlowLimit) -> str:
@@ -374,54 +424,57 @@ def _flow_remedy(limit: FlowLimit) -> str:
 
 
 def _of_clients(parts: LimitedParts, proxy: ProxyCounters) -> Iterator[LimitUsage]:
-    """Yield the use of the limits that affect clients and their requests."""
+    """Yield the usage of the limits that affect clients and their requests."""
     processes = parts.serving.accepting_processes
-    settings = {each.name: each for each in parts.reloader.settings.listeners}
-    for name, each in proxy.listeners.items():
+    settings = {listener.name: listener for listener in parts.reloader.settings.listeners}
+    for name, counters in proxy.listeners.items():
         if name in settings:
             yield LimitUsage(
-                "max_connections",
-                f"listener {name}",
-                settings[name].max_connections,
-                each.full_by_limit >= processes,
-                0,
-                "new clients wait",
-                {"listener": name},
+                limit="max_connections",
+                where=f"listener {name}",
+                most=settings[name].max_connections,
+                # `full_by_limit` counts the processes that have stopped accepting clients.
+                is_reached=counters.full_by_limit >= processes,
+                times=0,
+                beyond="new clients wait",
+                about={"listener": name},
             )
     for name, queue in proxy.queues.items():
         pool, _, backend = name.partition("/")
         yield LimitUsage(
-            "requests that wait for a backend",
-            f"backend {backend} of pool {pool}",
-            WAITING_MAX,
-            queue.waiting >= WAITING_MAX,
-            0,
-            "further ones get 503 at once",
-            {"pool": pool, "backend": backend},
+            limit="requests that wait for a backend",
+            where=f"backend {backend} of pool {pool}",
+            most=WAITING_MAX,
+            is_reached=queue.waiting >= WAITING_MAX,
+            times=0,
+            beyond="further ones get 503 at once",
+            about={"pool": pool, "backend": backend},
         )
+
     yield LimitUsage(
-        "bytes of buffered bodies on the disk",
-        "",
-        parts.reloader.settings.node.buffers.disk_bytes,
-        False,
-        (proxy.buffers.refused + proxy.buffers.streamed)[NODE_LIMIT],
-        "requests get 503, and responses continue at the pace of their clients",
+        limit="bytes of buffered bodies on the disk",
+        where="",
+        most=parts.reloader.settings.node.buffers.disk_bytes,
+        is_reached=False,
+        # These are the bodies that were refused, or not buffered, because of the node's limit.
+        times=(proxy.buffers.refused + proxy.buffers.streamed)[NODE_LIMIT],
+        beyond="requests get 503, and responses continue at the pace of their clients",
     )
     yield LimitUsage(
-        "bytes in the head of a response",
-        "",
-        RESPONSE_HEAD_BYTES_MAX,
-        False,
-        proxy.response_heads_refused,
-        "the client gets 502; the log names the backend",
+        limit="bytes in the head of a response",
+        where="",
+        most=RESPONSE_HEAD_BYTES_MAX,
+        is_reached=False,
+        times=proxy.response_heads_refused,
+        beyond="the client gets 502; the log names the backend",
     )
     yield LimitUsage(
-        "lines of access logs that are not written yet",
-        "",
-        ACCESS_LINES_MAX,
-        False,
-        proxy.access_lines_lost,
-        "further lines are lost",
+        limit="lines of access logs that are not written yet",
+        where="",
+        most=ACCESS_LINES_MAX,
+        is_reached=False,
+        times=proxy.access_lines_lost,
+        beyond="further lines are lost",
     )
     if (redis := parts.ports.redis).view() is not None:
         # Most nodes have no Redis clients, and need not import their server.

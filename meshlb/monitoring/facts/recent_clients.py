@@ -1,7 +1,8 @@
-"""How many clients the cluster has served and failed lately, and where.
+"""Shares among the nodes how many clients they have recently served and failed, and where.
 
-At each *step*, a node broadcasts how much its counters have grown, in rows such as "12 clients were
-served by backend web1". Every node thus has the counts of all, and detects the same outages.
+Every few seconds (a step), a node broadcasts how much its counters have grown, in rows such as "12
+clients were served by backend web1". Every node thus has the counts of all, and detects the same
+outages. A `RowKey` is a row without its count: (listener, route, pool, backend, outcome).
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -30,36 +31,44 @@ class OutcomeRow(NamedTuple):
     pool: str
     backend: str
     outcome: str
+    """`served` or the reason why not, and then any remarks, as in `served:slow`."""
     clients: int
 
 
 OUTCOMES: Final = Topic("outcomes", tuple[OutcomeRow, ...], in_lockdown=True)
 
 ROWS_PER_STEP: Final = 500
-"""The cluster-wide budget of rows per step for healthy services; failing services have the same.
-Further rows wait for a later step, so that a step takes only milliseconds in any cluster."""
+"""The cluster-wide budget of rows per step, once for healthy services and once for failing ones.
+
+A service is a pool or, for clients that reach no pool, a route or listener. Further rows wait for a
+later step, so that a step takes only milliseconds in a cluster of any size.
+"""
 
 ROWS_PER_NODE_MIN: Final = 16
+"""The smallest share of that budget that a node gets, however large the cluster is."""
 
 ROWS_MAX: Final = 50_000
-"""The most rows of a step or a period; further ones are ignored."""
+"""The most rows that are kept for one step, or for one window of sums; further ones are ignored."""
 
 NAME_CHARACTERS_MAX: Final = 500
-"""Longer names of routes are cut, so that any row fits into a payload."""
+"""The longest name in a row. Longer route names are cut, so that any row fits into a message."""
 
 _CLIENTS_MAX: Final = 2**40
 
 
 class RecentClients:
-    """Feeds the counts of all nodes to the detector, and keeps their sums for the admin API."""
+    """Feeds the counts of all nodes to the outage detector, and sums them for the admin API."""
 
     def __init__(self, mesh: Mesh, detector: OutageDetector) -> None:
         self._mesh = mesh
         self._detector = detector
         self._before: Mapping[RowKey, int] | None = None
         self._unreported = Counter[RowKey]()
+        """The growth of this node's counters that has not been broadcast yet."""
         self._arrived: list[tuple[str, OutcomeRow]] = []
+        """The rows for the detector's next step, each with the name of its node."""
         self._periods: deque[Counter[RowKey]] = deque(maxlen=2)
+        """The cluster's sums in the previous window of `WINDOW_S`, and in the current one."""
         self._rotated_at = -math.inf
         mesh.broadcasts.handle(OUTCOMES, self._receive)
 
@@ -69,48 +78,60 @@ class RecentClients:
         now: float,
         remark: Callable[[dict[RowKey, int]], Mapping[RowKey, int]] = dict,
     ) -> None:
-        """Report the growth of this node's `totals`, and judge everything that has arrived.
+        """Broadcast the growth of this node's counters, and feed all new rows to the detector.
 
-        `totals` is None during an upgrade, while the old process's counts may make them jump.
-        `remark` may annotate the new outcomes, for example as slower than before.
+        Args:
+            totals: this node's counts since its start; None during an upgrade, while the old
+                process's counts may make them jump.
+            remark: may add remarks to the new outcomes, for example that they are slower than
+                before.
         """
-        before = self._before
+        previous_totals = self._before
         self._before = totals
-        grown = {}
-        if before is not None and totals is not None and totals != before:
+        new_counts = {}
+        if previous_totals is not None and totals is not None and totals != previous_totals:
             for key, total in totals.items():
-                if (growth := total - before.get(key, 0)) > 0:
-                    grown[key] = growth
-        self._unreported.update(remark(grown))
+                if (growth := total - previous_totals.get(key, 0)) > 0:
+                    new_counts[key] = growth
+        self._unreported.update(remark(new_counts))
+
         if self._unreported:
             rows = list(self._take_due())
             self._mesh.best_effort.post(OUTCOMES, *paginate(rows))
             self._arrived += [(self._mesh.name, row) for row in rows]
+
         if now - self._rotated_at >= WINDOW_S:
             self._rotated_at = now
             self._periods.append(Counter())
             self._detector.forget_idle(now)
-        arrived, self._arrived, period = self._arrived, [], self._periods[-1]
+
+        arrived = self._arrived
+        self._arrived = []
+        window = self._periods[-1]
         for _, row in arrived:
-            if len(period) < ROWS_MAX or row[:5] in period:
-                period[row[:5]] += row.clients
+            key = row[:5]
+            if len(window) < ROWS_MAX or key in window:
+                window[key] += row.clients
+        # The first four fields of a row are its labels; the others are its outcome and its count.
         self._detector.step(
             (counts_of(TrafficScope(node, *row[:4]), *row[4:]) for node, row in arrived), now
         )
 
     def _take_due(self) -> Iterator[OutcomeRow]:
-        """Yield the longest-waiting rows, up to this node's share of `ROWS_PER_STEP`."""
-        share = max(ROWS_PER_NODE_MIN, ROWS_PER_STEP // (1 + len(self._mesh.others())))
+        """Remove and yield the longest-waiting rows, up to this node's share of `ROWS_PER_STEP`."""
+        budget = max(ROWS_PER_NODE_MIN, ROWS_PER_STEP // (1 + len(self._mesh.others())))
         by_service: dict[TrafficScope, list[RowKey]] = {}
         for key in self._unreported:
             by_service.setdefault(TrafficScope("", *key[:4]).service, []).append(key)
-        suspects = self._detector.suspects()
-        taken = Counter[bool]()
+
+        suspects = self._detector.suspects()  # The services at which clients have recently failed.
+        rows_taken = Counter[bool]()  # Urgent rows and other rows each have their own budget.
         # A service's rows stay together: failures without the successes would look like an outage.
         for service, keys in by_service.items():
+            # The last part of a key is the outcome.
             is_urgent = service in suspects or any(is_failure(key[4]) for key in keys)
-            if taken[is_urgent] < share:
-                taken[is_urgent] += len(keys)
+            if rows_taken[is_urgent] < budget:
+                rows_taken[is_urgent] += len(keys)
                 for key in keys:
                     route = key[1][:NAME_CHARACTERS_MAX]
                     yield OutcomeRow(key[0], route, *key[2:], self._unreported.pop(key))
@@ -122,13 +143,16 @@ class RecentClients:
         self._arrived += [(sender, row) for row in rows[: ROWS_MAX - len(self._arrived)]]
 
     def by(self, *fields: str) -> dict[tuple[str, ...], ClientsView]:
-        """Return recent clients, grouped by fields of `OutcomeRow`: `by("pool", "backend")`."""
+        """Return the counts of recent clients, grouped by these fields of `OutcomeRow`.
+
+        For example, the keys of `by("pool", "backend")` are (pool, backend) pairs.
+        """
         indexes = [OutcomeRow._fields.index(name) for name in fields]
         sums: dict[tuple[str, ...], dict[str, int]] = {}
-        for period in self._periods:
-            for key, count in period.items():
+        for window in self._periods:
+            for key, count in window.items():
                 outcomes = sums.setdefault(tuple(key[index] for index in indexes), {})
-                label = key[4].partition(":")[0]
+                label = key[4].partition(":")[0]  # The outcome without its remarks.
                 outcomes[label] = outcomes.get(label, 0) + count
         return {
             names: ClientsView(

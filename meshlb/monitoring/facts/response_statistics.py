@@ -1,4 +1,4 @@
-"""Recent response statistics of each backend, from all nodes of the cluster.
+"""Collects the recent response statistics of each backend from all nodes of the cluster.
 
 Each node periodically broadcasts its requests, 5xx responses and latencies of the last minutes, so
 that `meshlb pools` can show the cluster's totals. Prometheus reads the same counters at each node.
@@ -23,12 +23,12 @@ from meshlb.wire.topics import Topic
 
 
 class AnswersReport(NamedTuple):
-    """The statistics that a member reports for its backends."""
+    """One page of the response statistics that a member broadcasts."""
 
     is_first: bool
-    """True if this report replaces everything that the member reported before."""
+    """True for the first page, which replaces everything that the member reported before."""
     rows: tuple[tuple[Any, ...], ...]
-    """Rows of pool, backend, and the numbers of `ResponseStatistics`."""
+    """One row for each backend: pool, backend, requests, errors, and the histogram's buckets."""
 
 
 ANSWERS: Final = Topic("answers", AnswersReport, in_lockdown=True)
@@ -37,6 +37,7 @@ WINDOW_S: Final = 300.0
 """The minimum period that the totals cover, in seconds; they cover at most twice as much."""
 
 _NUMBERS: Final = 2 + len(BUCKETS_S)
+"""How many numbers a row has: requests, errors, and one for each bucket."""
 _NUMBER_MAX: Final = 2**53
 
 
@@ -48,7 +49,7 @@ class ResponseStatistics:
     errors: int = 0
     """The number of requests answered with 5xx."""
     times: Sequence[int] = (0,) * len(BUCKETS_S)
-    """The histogram of times to the first byte; see `Histogram.counts`."""
+    """The cumulative histogram of times to the first byte, with the bounds `BUCKETS_S`."""
 
     def since(self, before: "ResponseStatistics | None") -> "ResponseStatistics":
         """Return the counts added after `before`.
@@ -63,7 +64,7 @@ class ResponseStatistics:
         )
 
     def plus(self, other: "ResponseStatistics") -> "ResponseStatistics":
-        """Return the sum of both."""
+        """Return the sum of these statistics and `other`."""
         times = tuple(map(add, self.times, other.times))
         return ResponseStatistics(self.requests + other.requests, self.errors + other.errors, times)
 
@@ -76,38 +77,46 @@ class ClusterResponseStatistics:
     """Collects the response statistics of backends at this node and at the other members."""
 
     def __init__(self, mesh: Mesh, counters: Callable[[], WorkerCounters]) -> None:
-        """`counters` returns the cumulative counters of all processes of this node."""
+        """Prepare to read `counters`, which returns the totals of all processes of this node."""
         self._mesh = mesh
         self._counters = counters
         self._snapshots: deque[tuple[float, ByBackend]] = deque([(-math.inf, {})], maxlen=2)
+        """The times and totals of the last two snapshots; "recent" means since the older one."""
         self._last_report_had_rows = False
+        # A member's report is kept until that member is dead or has left.
         self._reports = BackendReports[ResponseStatistics](mesh, ANSWERS, self._receive, Until.GONE)
 
     def here(self) -> ByBackend:
         """Return the recent statistics of this node's clients, without unused backends."""
-        _, before = self._snapshots[0]
-        now = _by_backend(self._counters())
-        found = {name: counted.since(before.get(name)) for name, counted in now.items()}
-        return {name: counted for name, counted in found.items() if counted.requests}
+        _, baseline = self._snapshots[0]
+        totals = _by_backend(self._counters())
+        recent = {
+            backend_id: stats.since(baseline.get(backend_id))
+            for backend_id, stats in totals.items()
+        }
+        return {backend_id: stats for backend_id, stats in recent.items() if stats.requests}
 
     def everywhere(self) -> ByBackend:
         """Return the recent statistics of all live members' clients, as far as they are known."""
         return reduce(_sum, self._reports.latest().values(), self.here())
 
     def rotate(self, now: float) -> None:
-        """Start the next period if it is time; `now` is in seconds, by any clock."""
+        """Take a snapshot if the last one is `WINDOW_S` old; `now` is in seconds, by any clock."""
         if now - self._snapshots[-1][0] >= WINDOW_S:
             self._snapshots.append((now, _by_backend(self._counters())))
 
     async def broadcast(self) -> None:
-        """Broadcast this node's recent statistics; an empty report is sent only once."""
+        """Broadcast this node's recent statistics.
+
+        An empty report is sent only once, to clear what the other members have.
+        """
         rows = tuple(
-            (*name, stats.requests, stats.errors, *stats.times)
-            for name, stats in self.here().items()
+            (*backend_id, stats.requests, stats.errors, *stats.times)
+            for backend_id, stats in self.here().items()
         )
         if rows or self._last_report_had_rows:
-            for number, page in enumerate(paginate(rows)):
-                report = AnswersReport(number == 0, page)
+            for page_number, page in enumerate(paginate(rows)):
+                report = AnswersReport(page_number == 0, page)
                 await self._mesh.broadcasts.broadcast(ANSWERS, report, timeout_s=0.0)
         self._last_report_had_rows = bool(rows)
 
@@ -117,29 +126,35 @@ class ClusterResponseStatistics:
 
 def _sum(total: ByBackend, more: dict[BackendId, ResponseStatistics]) -> ByBackend:
     return total | {
-        name: stats.plus(total[name]) if name in total else stats for name, stats in more.items()
+        backend_id: stats.plus(total[backend_id]) if backend_id in total else stats
+        for backend_id, stats in more.items()
     }
 
 
 def _by_backend(counters: WorkerCounters) -> ByBackend:
-    found: ByBackend = {}
+    """Return the statistics since the start by pool and backend, summed over all listeners."""
+    by_backend: ByBackend = {}
     for listener in counters.proxy.listeners.values():
-        for name, counted in listener.requests.items():
-            pool, _, backend = name.partition("/")
+        for labels, counts in listener.requests.items():
+            pool, _, backend = labels.partition("/")
             if backend:
+                # `answered` counts responses by the first digit of their status.
                 stats = ResponseStatistics(
-                    sum(counted.answered), counted.answered[5], tuple(counted.first_byte.counts)
+                    sum(counts.answered), counts.answered[5], tuple(counts.first_byte.counts)
                 )
-                found[pool, backend] = stats.plus(found.get((pool, backend), ResponseStatistics()))
-    return found
+                by_backend[pool, backend] = stats.plus(
+                    by_backend.get((pool, backend), ResponseStatistics())
+                )
+    return by_backend
 
 
 def _parse_rows(rows: Iterable[Sequence[Any]]) -> dict[BackendId, ResponseStatistics]:
-    found = {}
-    for pool, name, *numbers in rows:
-        is_well_typed = [*map(type, (pool, name, *numbers))] == [str, str, *[int] * _NUMBERS]
+    """Return the statistics in a member's report; raise `ValueError` if it is malformed."""
+    by_backend = {}
+    for pool, backend, *numbers in rows:
+        is_well_typed = [*map(type, (pool, backend, *numbers))] == [str, str, *[int] * _NUMBERS]
         if not is_well_typed or not all(0 <= number <= _NUMBER_MAX for number in numbers):
             raise ValueError("the report of backend responses is malformed")
         requests, errors, *times = numbers
-        found[pool, name] = ResponseStatistics(requests, errors, tuple(times))
-    return found
+        by_backend[pool, backend] = ResponseStatistics(requests, errors, tuple(times))
+    return by_backend

@@ -1,6 +1,8 @@
-"""The record in which a rollout or a drill notes what it has changed in a pool.
+"""Defines the record in which a rollout or a drill notes what it has changed in a pool.
 
-Commands write it. Nodes read it only to report the overrides that an ended command has not undone.
+`meshlb rollout` deploys a release to one backend after another, and `meshlb drill` tests a failure.
+Both set overrides, such as a drain, and write this record through the admin API. Nodes read it only
+to report the overrides that an ended command has not undone.
 """
 
 import json
@@ -12,11 +14,13 @@ from typing import Any, Final, NamedTuple
 from meshlb.records import dataclass
 
 RENEW_S: Final = 3.0
+"""How often the running command rewrites its record."""
+
 LEASE_S: Final = 20.0
-"""How often the owner rewrites its record, and after how long without that it counts as dead."""
+"""A command that has not rewritten its record for this long counts as dead."""
 
 DRILL: Final = "drill-"
-"""The prefix of `owner` in a drill's record; it also marks the drill's overrides in `held`."""
+"""The prefix of `owner` in a drill's record; it also marks its entries in `held` below."""
 
 
 class RolloutRecord(NamedTuple):
@@ -24,6 +28,7 @@ class RolloutRecord(NamedTuple):
 
     owner: str = ""
     progress: str = ""
+    """The result of `RolloutProgress.pack`."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -33,31 +38,37 @@ class RolloutProgress:
     plan: str = ""
     """A checksum of the rollout's options, to recognise a repetition; empty once it has ended."""
     process: str = ""
-    """The `process_name` of the running `meshlb rollout` or `meshlb drill`."""
+    """The running `meshlb rollout` or `meshlb drill`, as a globally unique `process_name`."""
     script: str = ""
-    """The `process_name` of the running `--deploy` or `--rollback` command."""
+    """The running `--deploy` or `--rollback` command, as a globally unique `process_name`."""
     done: list[str] = field(default_factory=list)
+    """The backends that have the new release, or the finished steps of a canary."""
     current: str = ""
     """The backend for which the deploy or rollback command has been started."""
     is_installed: bool = False
     """Whether that command has succeeded."""
     held: dict[str, list[str]] = field(default_factory=dict)
-    """Its overrides by backend: `["draining"]` while one is being set, then `[timestamp]`."""
+    """The overrides that the command has set, by backend.
+
+    An entry is `["draining"]` while the override is being set, and then `[timestamp]`.
+    """
     failure: list[str] = field(default_factory=list)
     """The outcome and the reason, while a release is rolled back."""
     weights: dict[str, int] = field(default_factory=dict)
     """The initial weights of the other pools in the canary's split."""
 
     def pack(self) -> str:
-        """Return the text for a record."""
+        """Return the progress as compressed text, for `RolloutRecord.progress`."""
         return b85encode(zlib.compress(json.dumps(asdict(self)).encode())).decode()
 
 
 def progress_in(record: Any) -> RolloutProgress:
-    """Return the progress in a record, as the admin API has it."""
+    """Return the progress in `record`, which is a `RolloutRecord` as a JSON object."""
     try:
         progress = RolloutProgress(**json.loads(zlib.decompress(b85decode(record["progress"]))))
-        progress.held = {name: [*map(str, orders)] for name, orders in progress.held.items()}
+        progress.held = {
+            backend: [*map(str, overrides)] for backend, overrides in progress.held.items()
+        }
     except (ValueError, TypeError, AttributeError, RecursionError, zlib.error):
         # The record is empty, or another release or another API client wrote it.
         return RolloutProgress(process=record["owner"])

@@ -1,4 +1,6 @@
-"""Asks all nodes where their connections with a shared session key are, for `meshlb explain`.
+"""Asks all nodes at which backends the clients of a room are connected, for `meshlb explain`.
+
+A room is a session whose key many clients share, such as a document that they edit together.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -13,19 +15,23 @@ from meshlb.wire.versions import Feature
 
 
 class RoomSurvey:
-    """Asks all nodes about a *room* (a session key that clients share), and answers them."""
+    """Asks all nodes about their connections in a room, and answers their queries."""
 
     def __init__(self, mesh: Mesh, here: Callable[[SessionKey], Mapping[BackendName, int]]) -> None:
-        """`here` returns the number of this node's connections at each backend."""
+        """Prepare to answer queries.
+
+        Args:
+            here: returns the number of this node's connections in a room, by backend.
+        """
         self._here = here
         self._inquiry = Inquiry(
             mesh,
             "room",
-            SessionKey,
-            dict[str, int],
+            SessionKey,  # The query is the room's key.
+            dict[str, int],  # The answer has the number of connections by backend.
             self._answer,
             feature=Feature.ROOMS,
-            in_lockdown=True,
+            in_lockdown=True,  # This works even while the cluster's secrets count as stolen.
         )
 
     async def run(self) -> None:
@@ -34,11 +40,11 @@ class RoomSurvey:
 
     async def view(self, key: SessionKey) -> RoomView:
         """Return the connections of the nodes that answer, and name the others."""
-        answers, missing, older = await self._inquiry.ask(key, timeout_s=ANSWER_S_MAX)
-        missing |= dict.fromkeys(older, "its release is too old to report this")
+        answers, missing, too_old = await self._inquiry.ask(key, timeout_s=ANSWER_S_MAX)
+        missing |= dict.fromkeys(too_old, "its release is too old to report this")
         return RoomView(
             connections={str(node): counts for node, counts in answers.items()},
-            missing={str(node): why for node, why in missing.items()},
+            missing={str(node): reason for node, reason in missing.items()},
         )
 
     async def _answer(self, key: SessionKey) -> dict[str, int]:

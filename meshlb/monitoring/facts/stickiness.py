@@ -1,10 +1,10 @@
-"""Knows how well the sessions of each sticky pool stick.
+"""Measures how well the sessions of each sticky pool stay at their backends.
 
 `SessionFigures` shares recent counts of known, new and moved sessions among the members.
 `RuleChecks` samples this node's requests to find faulty sticky rules, such as a wrong cookie name.
 
-A TCP connection, a WebSocket or a UDP flow counts as one request. Pins that expire, are unpinned or
-lose after a partition do not count as moves.
+A TCP connection, a WebSocket or a UDP flow counts as one request. It does not count as a move if a
+pin (stick-table entry) expires, is removed, or loses against another pin after a partition.
 
 Spec: protocol/spec/broadcast.md, "Topics".
 """
@@ -29,10 +29,14 @@ from meshlb.wire.paging import paginate
 from meshlb.wire.topics import Topic
 
 CHECKED_POOLS_MAX: Final = 256
-"""The most pools with a check (up to 200 kB each); the idlest one without a fault is evicted."""
+"""The most pools that have a `RuleCheck`, which takes up to 200 kB.
+
+Beyond that, the least recently sampled check without a fault is evicted.
+"""
 
 _COUNT_MAX: Final = 2**53
 _COUNTED: Final = frozenset((*ARRIVALS, *MoveReason))
+"""The counters that this release knows; others in a member's report are ignored."""
 
 
 class SessionsReport(NamedTuple):
@@ -40,38 +44,45 @@ class SessionsReport(NamedTuple):
 
     is_first: bool
     rows: tuple[tuple[str, str, int], ...]
-    """Rows of a pool, one of `ARRIVALS` or a `MoveReason`, and a count."""
+    """Rows of (pool, counter, count).
+
+    The counter is a kind of request ("known", "new" or "keyless"), or the reason why sessions were
+    moved, such as "down".
+    """
 
 
 SESSIONS: Final = Topic("sessions", SessionsReport, in_lockdown=True)
 
 
 class SessionFigures:
-    """Recent counts of known, new and moved sessions, from all nodes."""
+    """Shares and sums the recent counts of known, new and moved sessions of all nodes."""
 
     def __init__(self, mesh: Mesh, totals: Callable[[], Counter[str]]) -> None:
-        """`totals` returns `ProxyCounters.sessions` for all processes of this node."""
+        """Prepare to read `totals`, which returns this node's counts, keyed by "pool/counter"."""
         self._mesh = mesh
         self._totals = totals
         self._snapshots = deque([(-math.inf, Counter[str]())], maxlen=2)
+        """The times and totals of the last two snapshots; "recent" means since the older one."""
         self._last_sent: Counter[str] | None = Counter()
+        """The counts that were last broadcast; None forces another broadcast."""
         self._reports = BackendReports[int](
             mesh, SESSIONS, self._receive, Until.GONE, greet=self._greet
         )
 
     def step(self, now: float) -> None:
-        """Begin the next period if it is time, and tell the members of a change."""
+        """Take a snapshot if one is due, and broadcast this node's counts if they have changed."""
         if now - self._snapshots[-1][0] >= WINDOW_S:
             self._snapshots.append((now, self._totals().copy()))
-        if self._mesh.others() and (here := self._here()) != self._last_sent:
-            self._last_sent = here
-            rows = ((*key.partition("/")[::2], count) for key, count in here.items())
-            pages = (SessionsReport(not at, page) for at, page in enumerate(paginate(rows)))
+        if self._mesh.others() and (local_counts := self._here()) != self._last_sent:
+            self._last_sent = local_counts
+            # `[::2]` drops the slash, which leaves the pool and the counter.
+            rows = ((*key.partition("/")[::2], count) for key, count in local_counts.items())
+            pages = (SessionsReport(index == 0, page) for index, page in enumerate(paginate(rows)))
             self._mesh.best_effort.post(SESSIONS, *pages)
 
     def views(self, pools: Iterable[Pool]) -> dict[str, SessionsView]:
-        """Return the figures of those `pools` that are sticky."""
-        if not (sticky := [pool.name for pool in pools if pool.rules]):
+        """Return the cluster-wide counts of each of the `pools` that has sticky rules."""
+        if not (sticky_pools := [pool.name for pool in pools if pool.rules]):
             return {}
         counts = self._here()
         for rows in self._reports.latest().values():
@@ -79,30 +90,43 @@ class SessionFigures:
         return {
             pool: SessionsView(
                 **{name: counts[f"{pool}/{name}"] for name in ARRIVALS},
-                moved={why.value: n for why in MoveReason if (n := counts[f"{pool}/{why}"])},
+                moved={
+                    reason.value: moves
+                    for reason in MoveReason
+                    if (moves := counts[f"{pool}/{reason}"])
+                },
             )
-            for pool in sticky
+            for pool in sticky_pools
         }
 
     def duplicate_ids(self) -> dict[str, int]:
-        """Return by pool how many ids this node has lately got from a second backend."""
+        """Return, by pool, how many session ids this node recently got from a second backend."""
         suffix = f"/{IdOutcome.DUPLICATE}"
         return {
-            key.removesuffix(suffix): n for key, n in self._here().items() if key.endswith(suffix)
+            key.removesuffix(suffix): count
+            for key, count in self._here().items()
+            if key.endswith(suffix)
         }
 
     def _here(self) -> Counter[str]:
         return self._totals() - self._snapshots[0][1]
 
     def _greet(self, member: NodeName) -> None:
+        """Broadcast again at the next step, because `member` may have missed the last report."""
         self._last_sent = None
 
     def _receive(self, sender: NodeName, page: SessionsReport) -> None:
         if not all(
-            len(pool) <= NAME_BYTES_MAX and 0 <= n <= _COUNT_MAX for pool, _, n in page.rows
+            len(pool) <= NAME_BYTES_MAX and 0 <= count <= _COUNT_MAX for pool, _, count in page.rows
         ):
             raise ValueError("the report of sessions is malformed")
-        rows = {(PoolName(p), BackendName(what)): n for p, what, n in page.rows if what in _COUNTED}
+        # `BackendReports` keys its rows by pool and backend. Here the counter stands in for the
+        # backend.
+        rows = {
+            (PoolName(pool), BackendName(counter)): count
+            for pool, counter, count in page.rows
+            if counter in _COUNTED
+        }
         self._reports.patch(sender, rows, is_first=page.is_first)
 
 
@@ -110,52 +134,66 @@ class RuleChecks:
     """Keeps a `RuleCheck`, which looks for a faulty sticky rule, for each sampled pool."""
 
     def __init__(self, inherited: Iterable[Sequence[str]] = ()) -> None:
-        """`inherited` is the result of `pack` in the process before an upgrade."""
+        """Continue with the `inherited` faults, which `pack` has returned before an upgrade."""
         self._checks: dict[str, RuleCheck] = {}
+        """The check of each pool, with the least recently sampled one first."""
         self._inherited = {
             pool: RuleFault(RuleFlaw(flaw), cookie)
             for pool, flaw, cookie, *_ in inherited
-            if flaw in list(RuleFlaw)
+            if flaw in list(RuleFlaw)  # Another release may know other flaws.
         }
 
     def step(
         self, samples: Iterable[SessionSample], pools: Mapping[PoolName, Pool], now: float
     ) -> None:
-        """Judge new `samples`. A pool whose rules have changed begins without evidence."""
+        """Feed new `samples` to the checks, and judge them.
+
+        A pool with changed rules starts afresh.
+        """
+        # An inherited fault gets its check as soon as its pool exists in this process.
         for name in [name for name in self._inherited if name in pools]:
             fault = self._inherited.pop(name)
             self._checks[name] = RuleCheck(pools[PoolName(name)].rules, now, fault)
-        sampled = set()
+
+        sampled_pools = set()
         for sample in samples:
             pool = pools.get(PoolName(sample.pool))
+            # Skip pools whose rules only follow existing cookies, and never begin a session.
             if pool is not None and any(rule.cookie.begins_sessions for rule in pool.rules):
                 self._check_of(pool, now).add(sample)
-                sampled.add(sample.pool)
+                sampled_pools.add(sample.pool)
+
         for name, check in list(self._checks.items()):
             pool = pools.get(PoolName(name))
-            is_current = pool is not None and pool.rules and pool.rules == check.rules
-            if not is_current or now > check.sampled_at + SILENT_S:
+            has_same_rules = pool is not None and pool.rules and pool.rules == check.rules
+            if not has_same_rules or now > check.sampled_at + SILENT_S:
                 del self._checks[name]
-            elif check.fault is not None or name in sampled:
+            elif check.fault is not None or name in sampled_pools:
                 check.judge(now)
 
     def _check_of(self, pool: Pool, now: float) -> RuleCheck:
+        """Return the pool's check, creating it if necessary, and mark it as recently used."""
         checks = self._checks
         check = checks.pop(pool.name, None) or RuleCheck(pool.rules, now)
         if len(checks) >= CHECKED_POOLS_MAX:
+            # `min` picks the first check without a fault, or the very first if all have one.
             del checks[min(checks, key=lambda name: checks[name].fault is not None)]
         checks[pool.name] = check
         return check
 
     def suspicious(self, now: float) -> tuple[PoolName, ...]:
         """Return the pools that should be sampled more often."""
-        return tuple(PoolName(pool) for pool, it in self._checks.items() if it.is_suspicious(now))
+        return tuple(
+            PoolName(pool) for pool, check in self._checks.items() if check.is_suspicious(now)
+        )
 
     def failing(self) -> dict[str, RuleCheck]:
         """Return the checks that have found a fault, by pool."""
         return {pool: check for pool, check in self._checks.items() if check.fault is not None}
 
     def pack(self) -> list[tuple[str, str, str]]:
-        """Return the faults for the next process."""
-        faults = self._inherited | {pool: it.fault for pool, it in self._checks.items() if it.fault}
+        """Return the faults as (pool, flaw, cookie) rows, for the next process of an upgrade."""
+        faults = self._inherited | {
+            pool: check.fault for pool, check in self._checks.items() if check.fault
+        }
         return [(pool, flaw.value, cookie) for pool, (flaw, cookie) in faults.items()]

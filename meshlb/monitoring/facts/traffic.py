@@ -1,6 +1,7 @@
-"""Requests, errors, response times and load of the last 15 minutes, for the dashboard.
+"""Records a node's requests, errors, response times and load for the dashboard's graphs.
 
-There is one point for every ten seconds. Prometheus reads the same counters, for longer histories.
+It keeps the last 15 minutes, with one point for every ten seconds. Prometheus reads the same
+counters, for longer histories.
 """
 
 import math
@@ -21,13 +22,14 @@ from meshlb.monitoring.facts.response_statistics import ClusterResponseStatistic
 from meshlb.views import TrafficView
 
 STEP_S: Final = 10.0
+"""The length of a period, which is one point of the graphs."""
 
 POINTS_MAX: Final = 90
 """The number of points in 15 minutes."""
 
 
 class _Totals(NamedTuple):
-    """The counts of all listeners since the start; the lists are `Histogram.counts`."""
+    """The counts of all listeners since the start; `Period` explains the fields."""
 
     requests: int
     errors: int
@@ -42,10 +44,11 @@ class _Totals(NamedTuple):
         waits = Histogram().counts
         for listener in listeners:
             waits[:] = map(add, waits, listener.waits.counts)
-            for counted in listener.requests.values():
-                first_byte[:] = map(add, first_byte, counted.first_byte.counts)
+            for request_counts in listener.requests.values():
+                first_byte[:] = map(add, first_byte, request_counts.first_byte.counts)
         return cls(
             requests=sum(sum(listener.answered) for listener in listeners),
+            # `answered` counts responses by the first digit of their status.
             errors=sum(listener.answered[5] for listener in listeners),
             shed=sum(listener.shed.total() for listener in listeners),
             first_byte=first_byte,
@@ -53,7 +56,10 @@ class _Totals(NamedTuple):
         )
 
     def since(self, earlier: "_Totals", seconds: float) -> "Period":
-        """Return the growth. Totals shrink when a listener or backend leaves the configuration."""
+        """Return the growth since `earlier`, as a period that is `seconds` long.
+
+        Totals shrink when a listener or backend leaves the configuration; that counts as no growth.
+        """
         return Period(
             length_ms=math.ceil(1_000 * seconds),
             requests=max(0, self.requests - earlier.requests),
@@ -65,21 +71,25 @@ class _Totals(NamedTuple):
 
 
 class Period(NamedTuple):
-    """The growth of `_Totals` in one period, in a form that can be added to that of other nodes."""
+    """The traffic of one node in about ten seconds, in a form that adds up across nodes."""
 
     length_ms: int
     requests: int
     errors: int
+    """The number of 5xx responses."""
     shed: int
+    """The number of clients that were rejected because of overload."""
     first_byte: tuple[int, ...]
+    """The cumulative histogram of times to the first byte, with the bounds `BUCKETS_S`."""
     waits: tuple[int, ...]
+    """The cumulative histogram of how long new clients have waited to be admitted."""
     connections: int | None = None
     """The open connections at its end. Releases up to 0.6.1 send neither this nor `cpu_ms`."""
     cpu_ms: int = 0
 
     @property
     def is_sound(self) -> bool:
-        """Whether a period that another node has sent can be used."""
+        """Whether the figures are valid; periods that other nodes send are checked with this."""
         return (
             self.length_ms > 0
             and len(self.first_byte) == len(self.waits) == len(BUCKETS_S)
@@ -89,18 +99,19 @@ class Period(NamedTuple):
 
 
 def point_of(periods: Sequence[Period], at: float) -> TrafficView:
-    """Return the point for periods of one or more nodes that end `at`, in Unix seconds."""
-    first_byte = list(map(sum, zip(*(each.first_byte for each in periods), strict=True)))
-    waits = list(map(sum, zip(*(each.waits for each in periods), strict=True)))
-    connections = [each.connections for each in periods if each.connections is not None]
+    """Add up the `periods` of one or more nodes to a point at the Unix time `at`."""
+    first_byte = list(map(sum, zip(*(period.first_byte for period in periods), strict=True)))
+    waits = list(map(sum, zip(*(period.waits for period in periods), strict=True)))
+    connections = [period.connections for period in periods if period.connections is not None]
     return TrafficView(
         at=datetime.fromtimestamp(at, UTC).isoformat(timespec="seconds"),
-        requests_per_s=sum(1_000 * each.requests / each.length_ms for each in periods),
-        errors_per_s=sum(1_000 * each.errors / each.length_ms for each in periods),
+        requests_per_s=sum(1_000 * period.requests / period.length_ms for period in periods),
+        errors_per_s=sum(1_000 * period.errors / period.length_ms for period in periods),
         median_s=quantile(0.5, first_byte),
         p95_s=quantile(0.95, first_byte),
         wait_p95_s=quantile(0.95, waits),
-        shed_per_s=sum(1_000 * each.shed / each.length_ms for each in periods),
+        shed_per_s=sum(1_000 * period.shed / period.length_ms for period in periods),
+        # The sum would be too low if a node has not reported its connections.
         connections=sum(connections) if len(connections) == len(periods) else None,
     )
 
@@ -119,41 +130,48 @@ class Traffic:
         answers: ClusterResponseStatistics,
         pids: Callable[[], Iterable[int]] = tuple,
     ) -> None:
-        """Store the dependencies; `counters` returns the totals of the processes `pids`."""
+        """Prepare to sample `counters`, which returns the totals of the processes `pids`."""
         self.answers = answers
         self.overload = Overload()
         self._counters = counters
         self._pids = pids
         self._cpu_s: dict[int, float] = {}
+        """The CPU time of each process at the last sample, by pid."""
         self._periods: deque[tuple[float, float, Period]] = deque(maxlen=POINTS_MAX)
         """Each period's end by the clock of `sample`, its end in Unix time, and its counts."""
         self._before: tuple[float, _Totals] | None = None
+        """The time and the totals of the last sample."""
         self._routed: deque[tuple[float, dict[str, tuple[int, int]]]] = deque(maxlen=POINTS_MAX)
+        """The Unix time of each sample, and its (unrouted, all) requests by listener."""
 
     def points(self) -> tuple[TrafficView, ...]:
         """Return the points, oldest first."""
         return tuple(point_of([period], at) for _, at, period in self._periods)
 
     def periods(self, now: float) -> tuple[Period, ...]:
-        """Return the latest finished period as of `now`, as of `STEP_S` earlier, and so on."""
-        found: list[Period] = []
-        for ended, _, period in reversed(self._periods):
-            while len(found) < POINTS_MAX and ended <= now - len(found) * STEP_S:
-                found.append(period)
-        return tuple(found)
+        """Return the finished periods, newest first: one for every `STEP_S` before `now`.
+
+        Entry n is the latest period that had ended n steps ago. So the lists of different nodes can
+        be matched by index, and a period may be repeated if the next sample was late.
+        """
+        by_age: list[Period] = []
+        for ended_at, _, period in reversed(self._periods):
+            while len(by_age) < POINTS_MAX and ended_at <= now - len(by_age) * STEP_S:
+                by_age.append(period)
+        return tuple(by_age)
 
     def unrouted(self, since: float) -> dict[str, int]:
-        """Return the number of unrouted requests of each listener at which no request had a route.
+        """Return the listeners at which no request has matched a route, with their request counts.
 
         Only requests of the last 15 minutes are included, and none before `since`, in Unix seconds.
         """
-        before = next((counts for at, counts in self._routed if at >= since), {})
-        found = {}
+        baseline = next((counts for at, counts in self._routed if at >= since), {})
+        by_listener = {}
         for name, (unrouted, answered) in _routed(self._counters()).items():
-            known = before.get(name, (0, 0))
-            if unrouted - known[0] == answered - known[1] > 0:
-                found[name] = unrouted - known[0]
-        return found
+            unrouted_before, answered_before = baseline.get(name, (0, 0))
+            if unrouted - unrouted_before == answered - answered_before > 0:
+                by_listener[name] = unrouted - unrouted_before
+        return by_listener
 
     async def run(self) -> None:
         """Record a point every `STEP_S` until cancelled."""
@@ -169,33 +187,41 @@ class Traffic:
         counters = self._counters()
         self._routed.append((time.time(), _routed(counters)))
         self.overload.sample(counters.proxy.listeners, now)
-        before = self._before
+
+        previous = self._before
         totals = _Totals.of(counters)
         self._before = now, totals
-        earlier_s = self._cpu_s
+
+        previous_cpu_s = self._cpu_s
         self._cpu_s = _cpu_times(self._pids())
-        used_s = sum(
-            max(0, cpu_s - earlier_s.get(pid, cpu_s)) for pid, cpu_s in self._cpu_s.items()
+        # A process that is new since the last sample counts as 0.
+        used_cpu_s = sum(
+            max(0, cpu_s - previous_cpu_s.get(pid, cpu_s)) for pid, cpu_s in self._cpu_s.items()
         )
-        if before is not None and now > before[0]:
-            period = totals.since(before[1], now - before[0])._replace(
-                connections=open_connections(counters), cpu_ms=round(1_000 * used_s)
+
+        if previous is not None and now > previous[0]:
+            previous_at, previous_totals = previous
+            period = totals.since(previous_totals, now - previous_at)._replace(
+                connections=open_connections(counters), cpu_ms=round(1_000 * used_cpu_s)
             )
             self._periods.append((now, time.time(), period))
 
 
 def open_connections(counters: WorkerCounters) -> int:
-    """Return the number of clients at all listeners, which do not count their tunnels."""
-    return counters.tunnels + sum(each.connections for each in counters.proxy.listeners.values())
+    """Return the number of open client connections; listeners' own counts leave out tunnels."""
+    return counters.tunnels + sum(
+        listener.connections for listener in counters.proxy.listeners.values()
+    )
 
 
 def _cpu_times(pids: Iterable[int]) -> dict[int, float]:
     """Return the CPU seconds of each process that still runs."""
-    found = {}
+    cpu_s = {}
     for pid in pids:
         with suppress(OSError):
-            found[pid] = time.clock_gettime(~pid << 3 | 2)  # Linux's clock_getcpuclockid(pid).
-    return found
+            # This is the clock id that Linux's `clock_getcpuclockid(pid)` returns.
+            cpu_s[pid] = time.clock_gettime(~pid << 3 | 2)
+    return cpu_s
 
 
 def _routed(counters: WorkerCounters) -> dict[str, tuple[int, int]]:
@@ -218,12 +244,13 @@ def quantile(share: float, counts: Sequence[int]) -> float | None:
     """
     if not counts[-1]:
         return None
-    wanted = share * counts[-1]
-    for (low_s, below), (high_s, upto) in pairwise(
+    rank = share * counts[-1]
+    # Each bucket lies between two bounds, each of which has its cumulative count.
+    for (low_s, low_count), (high_s, high_count) in pairwise(
         [(0.0, 0), *zip(BUCKETS_S, counts, strict=True)]
     ):
-        if upto >= wanted and upto > below:
-            if high_s == BUCKETS_S[-1]:
+        if high_count >= rank and high_count > low_count:
+            if high_s == BUCKETS_S[-1]:  # The last bucket has no upper bound.
                 return low_s
-            return low_s + (high_s - low_s) * (wanted - below) / (upto - below)
+            return low_s + (high_s - low_s) * (rank - low_count) / (high_count - low_count)
     return BUCKETS_S[-2]

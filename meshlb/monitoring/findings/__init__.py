@@ -1,1 +1,1 @@
-"""What a finding is, and how the nodes date, merge, share and mute them."""
+"""Defines findings (detected problems), and how nodes date, merge, share and mute them."""

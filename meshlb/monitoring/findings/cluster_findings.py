@@ -1,6 +1,7 @@
-"""The findings of the whole cluster, as this node knows them.
+"""Combines the findings (detected problems) of this node with those that the others report.
 
-Every node has a `ClusterFindings` from its start, even a witness that has not loaded its admin API.
+Every node has a `ClusterFindings` from its start. That includes a witness, which only votes, and
+may not have loaded its admin API.
 """
 
 import time
@@ -23,19 +24,21 @@ EVALUATE_EVERY_S: Final = 5.0
 """How often a node looks for findings in the background."""
 
 KEPT_OF_A_KIND_MAX: Final = 500
-"""The most findings of one kind that a node lists singly; each is a series of the metric."""
+"""The most findings of one kind that a node lists individually; each is a Prometheus series."""
 
 SHARED_OF_A_KIND_MAX: Final = 2_500
-"""The most findings of one kind that all members together report, which bounds a merge."""
+"""The most findings of one kind that all members together report; it bounds the cost of merging."""
 
 PASSING_KINDS: Final = frozenset(("not_ready", "majority", "members_missing", "other_files"))
+"""The kinds of findings that starts, upgrades and configuration pushes cause for a moment."""
+
 PASSING_S: Final = 9.0
-"""Starts, upgrades and pushes cause these kinds briefly, so they are shared only at this age."""
+"""A finding of one of those kinds is shared with the other members only once it is this old."""
 
 OF_THE_MACHINE: Final = frozenset(
     ("certificates", "disk", "limits_near", "reload_failed", "revoked_credential", "upgrade_failed")
 )
-"""The kinds that only the reporting node can judge, so they do not end while it is away."""
+"""The kinds that only the reporting node can judge, so they stay open while that node is away."""
 
 OUTDATED: Final = FindingType(
     "unknown", WARNING, "The findings of this node are outdated", detail="see its log"
@@ -50,84 +53,121 @@ class ClusterFindings:
         self._reports = FindingReports(mesh)
         self._own: list[Finding] = []
         self._reported: dict[str, list[Finding]] = {}
+        """The other members' findings, by member, as of the last call of `_elsewhere`."""
         self._left_behind: dict[str, list[Finding]] = {}
+        """The last findings in `OF_THE_MACHINE` of each absent member that is expected back."""
         self._sick_at: dict[tuple[str, str], Address | None] = {}
+        """The member's address for each "sick" finding, by (reporter, id); None once outdated."""
         self._subscribers: list[Callable[[list[Finding]], None]] = []
 
     def report(self, own: Iterable[Finding]) -> None:
-        """Replace this node's findings, which are dated, and tell the members what has changed."""
-        self._own = [it.reworded(it.text, it.detail) for it in limited(own, KEPT_OF_A_KIND_MAX)]
-        share = SHARED_OF_A_KIND_MAX // (1 + len(self._reports.elsewhere()))
+        """Replace this node's findings, and send them to the other members if they have changed.
+
+        The findings must already have their start times.
+        """
+        # `reworded` renders the texts, which a rule's finding has only as templates.
+        self._own = [
+            finding.reworded(finding.text, finding.detail)
+            for finding in limited(own, KEPT_OF_A_KIND_MAX)
+        ]
+
+        per_kind_max = SHARED_OF_A_KIND_MAX // (1 + len(self._reports.elsewhere()))
         if shared := list(filter(_is_shared, self._own)):
+            # Releases up to 0.4.1 need a muted finding to carry the id by which they know it.
             mutes = mutes_in_force(self._mesh.overrides, time.time()).values()
             shared = as_muted(shared, {mute.target for mute in mutes})
-        self._reports.send(limited(shared, max(OF_A_KIND_MAX, share)))
+        self._reports.send(limited(shared, max(OF_A_KIND_MAX, per_kind_max)))
 
     def report_failure(self) -> None:
-        """Keep this node's findings, and add that a bug keeps them from being updated."""
-        known = {each.id for each in self._own}
+        """Keep this node's findings, and add one that says that a bug prevents their update."""
+        known_ids = {finding.id for finding in self._own}
         now = iso_time(time.time())
-        added = (each for each in (OUTDATED(), *of_bugs(bugs.all())) if each.id not in known)
-        self.report([*self._own, *(each.with_incident(since=now) for each in added)])
+        added = (
+            finding for finding in (OUTDATED(), *of_bugs(bugs.all())) if finding.id not in known_ids
+        )
+        self.report([*self._own, *(finding.with_incident(since=now) for finding in added)])
 
     def current(self, *, names_this_node: bool = False) -> list[Finding]:
         """Return the findings of all nodes, errors first; muted ones have `muted_until`.
 
         With `names_this_node`, texts have the node's name in place of "this node", as for alerts.
         """
-        me = self._mesh.name
-        found = merged({**self._elsewhere(), me: self._own}, "" if names_this_node else me)
-        if not found:
-            return found
-        return with_mutes(found, mutes_in_force(self._mesh.overrides, time.time()).values())
+        this_node = self._mesh.name
+        findings = merged(
+            {**self._elsewhere(), this_node: self._own}, "" if names_this_node else this_node
+        )
+        if not findings:
+            return findings
+        return with_mutes(findings, mutes_in_force(self._mesh.overrides, time.time()).values())
 
     def _elsewhere(self) -> dict[str, list[Finding]]:
-        """Return other members' findings; an absent member keeps those in `OF_THE_MACHINE`."""
-        before = self._reported
+        """Return the other members' findings; of an absent member, those in `OF_THE_MACHINE`."""
+        previous = self._reported
         self._reported = self._without_ended(self._reports.elsewhere())
-        for name in before.keys() - self._reported.keys():
+
+        for name in previous.keys() - self._reported.keys():  # Their reports have just expired.
             # A certificate that other nodes report too may be shared; rely on their reports.
-            others = (each for found in (self._own, *self._reported.values()) for each in found)
-            common = {each.id for each in others if each.kind == "certificates"}
-            if kept := [
-                it for it in before[name] if it.kind in OF_THE_MACHINE and it.id not in common
+            still_reported = (
+                finding for report in (self._own, *self._reported.values()) for finding in report
+            )
+            certificate_ids = {
+                finding.id for finding in still_reported if finding.kind == "certificates"
+            }
+            if retained := [
+                finding
+                for finding in previous[name]
+                if finding.kind in OF_THE_MACHINE and finding.id not in certificate_ids
             ]:
-                self._left_behind[name] = kept
-        for name in [each for each in self._left_behind if not self._is_expected_back(each)]:
+                self._left_behind[name] = retained
+
+        for name in [member for member in self._left_behind if not self._is_expected_back(member)]:
             del self._left_behind[name]
         return self._left_behind | self._reported
 
     def _without_ended(self, reported: dict[str, list[Finding]]) -> dict[str, list[Finding]]:
-        """Drop outdated `sick` findings about members that have left or changed their address."""
+        """Return the reports without "sick" findings about members that have left or moved.
+
+        A member is sick if it is alive but degraded. The last report about it may outlive its
+        process, or refer to an address that it no longer has.
+        """
         addresses = {
-            str(each.name): None if each.state is MemberState.LEFT else each.address
-            for each in self._mesh.members()
+            str(member.name): None if member.state is MemberState.LEFT else member.address
+            for member in self._mesh.members()
         }
-        now = {
-            (name, each.id): addresses[each.about.get("member", name)]
-            for name, found in reported.items()
-            for each in found
-            if each.kind == "sick" and each.about.get("member", name) in addresses
+        # A finding that names no member is about its reporter.
+        current_addresses = {
+            (reporter, finding.id): addresses[finding.about.get("member", reporter)]
+            for reporter, findings in reported.items()
+            for finding in findings
+            if finding.kind == "sick" and finding.about.get("member", reporter) in addresses
         }
+        # Once the address differs from the remembered one, the entry becomes None, and stays so.
         self._sick_at = {
-            key: at if self._sick_at.get(key, at) == at else None for key, at in now.items()
+            key: address if self._sick_at.get(key, address) == address else None
+            for key, address in current_addresses.items()
         }
-        ended = {key for key, at in self._sick_at.items() if at is None}
+        outdated = {key for key, address in self._sick_at.items() if address is None}
         return {
-            name: [each for each in found if (name, each.id) not in ended]
-            for name, found in reported.items()
+            reporter: [finding for finding in findings if (reporter, finding.id) not in outdated]
+            for reporter, findings in reported.items()
         }
 
     def _is_expected_back(self, name: str) -> bool:
-        state = next((each.state for each in self._mesh.members() if each.name == name), None)
+        """Return whether the member `name` is absent, and should return.
+
+        That applies to a suspect or dead member, and to one that has left but is still a voter.
+        """
+        state = next((member.state for member in self._mesh.members() if member.name == name), None)
         if state in (None, MemberState.LEFT):
             return name in self._mesh.membership.voters
         return state is not MemberState.ALIVE
 
     def unreported(self) -> tuple[str, ...]:
         """Return the live members, except witnesses, from which no report has arrived."""
-        known = {self._mesh.name, *self._reports.elsewhere()}
-        return tuple(sorted({m.name for m in self._mesh.proxies() if m.is_live} - known))
+        reporters = {self._mesh.name, *self._reports.elsewhere()}
+        return tuple(
+            sorted({member.name for member in self._mesh.proxies() if member.is_live} - reporters)
+        )
 
     def subscribe(self, subscriber: Callable[[list[Finding]], None]) -> None:
         """Call `subscriber` with the `current` findings after each periodic evaluation."""
@@ -141,6 +181,7 @@ class ClusterFindings:
 
 
 def _is_shared(finding: Finding) -> bool:
-    if finding.kind == "clocks" or (finding.kind == "members_missing" and finding.about):
-        return False  # Each node knows the states and clocks of all members, and sooner.
+    is_about_missing_member = finding.kind == "members_missing" and finding.about
+    if finding.kind == "clocks" or is_about_missing_member:
+        return False  # Each node knows the states and clocks of all members itself, and sooner.
     return finding.kind not in PASSING_KINDS or age_s(finding) >= PASSING_S

@@ -1,4 +1,7 @@
-"""Sums up the dead backends of a pool, so that hundreds of them are one message and one mute."""
+"""Summarises the findings (reported problems) about the dead backends of each pool.
+
+If hundreds of backends fail, the webhook then posts one message, and one mute silences them all.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
@@ -7,7 +10,7 @@ from meshlb.monitoring.findings.finding import ERROR, Finding, FindingType
 from meshlb.monitoring.findings.merging import by_severity, joint_incident
 
 SINGLY_MAX: Final = 3
-"""The most dead backends of a pool that each get a message."""
+"""The most dead backends of a pool that each get a webhook message of their own."""
 
 MANY_DOWN: Final = FindingType(
     "backends_down",
@@ -22,34 +25,37 @@ def is_of_one_backend(finding: Finding) -> bool:
     return finding.kind == MANY_DOWN.kind and finding.about.keys() >= {"pool", "backend"}
 
 
-def summaries(found: Iterable[Finding]) -> Iterator[tuple[Finding, list[Finding]]]:
+def summaries(findings: Iterable[Finding]) -> Iterator[tuple[Finding, list[Finding]]]:
     """Yield, for each pool with dead backends, a summary and the findings that it covers."""
     by_pool: dict[str, list[Finding]] = {}
-    for each in by_severity(filter(is_of_one_backend, found)):
-        by_pool.setdefault(each.about["pool"], []).append(each)
-    for pool, parts in by_pool.items():
-        worst = next((each for each in parts if not each.is_muted), parts[0])
+    for finding in by_severity(filter(is_of_one_backend, findings)):
+        by_pool.setdefault(finding.about["pool"], []).append(finding)
+    for pool, covered in by_pool.items():
+        # The findings are sorted by severity, so the summary quotes the worst that is not muted.
+        worst = next((finding for finding in covered if not finding.is_muted), covered[0])
         summary = MANY_DOWN(
             severity=worst.severity,
             pool=pool,
-            count=len(parts),
-            names=[each.about["backend"] for each in parts],
+            count=len(covered),
+            names=[finding.about["backend"] for finding in covered],
             example=worst.sentence,
         )
-        yield summary._replace(grade=len(parts), incident=joint_incident(parts)), parts
+        # With the number of backends as its grade, the summary counts as worse when more fail.
+        yield summary._replace(grade=len(covered), incident=joint_incident(covered)), covered
 
 
-def summed_up(found: Sequence[Finding], open_ids: Collection[str]) -> list[Finding]:
+def summed_up(findings: Sequence[Finding], open_ids: Collection[str]) -> list[Finding]:
     """Return the findings to post, with a summary in place of many newly dead backends.
 
-    `open_ids` are the findings already posted. These are kept until their backends recover.
+    `open_ids` are the ids of the findings that were already posted. Those are not replaced, but
+    stay until their backends recover.
     """
-    result = {each.id: each for each in found}
-    for summary, parts in summaries(found):
-        loud = [each.id for each in parts if not each.is_muted]
-        untold = [each for each in loud if each not in open_ids]
-        if summary.id in open_ids or (untold and len(loud) > SINGLY_MAX):
-            result[summary.id] = summary
-            for each in untold:
-                del result[each]
-    return list(result.values())
+    by_id = {finding.id: finding for finding in findings}
+    for summary, covered in summaries(findings):
+        unmuted_ids = [finding.id for finding in covered if not finding.is_muted]
+        new_ids = [finding_id for finding_id in unmuted_ids if finding_id not in open_ids]
+        if summary.id in open_ids or (new_ids and len(unmuted_ids) > SINGLY_MAX):
+            by_id[summary.id] = summary
+            for finding_id in new_ids:
+                del by_id[finding_id]
+    return list(by_id.values())

@@ -1,7 +1,9 @@
 """Keeps mutes and webhook messages working in a cluster with releases up to 0.4.1.
 
-Those releases hash a finding's text to get its id (the *former id*). A mute or a posted alert may
-carry that id, so this module rebuilds their texts. No other code may decide by a finding's text.
+A finding is a reported problem, and mutes and alerts refer to it by its id. Those releases compute
+that id, here called the legacy id, by hashing the finding's text. An existing mute or a posted
+alert may carry a legacy id, so this module rebuilds the texts of those releases. No other code may
+decide by a finding's text.
 """
 
 import json
@@ -14,12 +16,14 @@ from meshlb.text.name_lists import some
 from meshlb.views import BackendView
 
 _UNMET = "No node answers at "
+"""The start of the finding about an address in `cluster.join` that does not answer."""
 
 _FORMER_TEXTS = {"One more failure loses the majority": "One more failure stops writes"}
+"""The legacy text of each finding that has been reworded since, by its present text."""
 
 
 def of_sentences(status: Fields) -> Iterator[Finding]:
-    """Yield the findings about pools and listeners in the status of a node up to 0.2.0."""
+    """Yield findings from the status of a release up to 0.2.0, which has only sentences."""
     for sentence in (*status.get("unserved", ()), *status.get("unserved_pools", {}).values()):
         if "no route matches their requests" not in sentence:  # Scanners cause that.
             text, _, detail = sentence.partition(": ")
@@ -29,89 +33,102 @@ def of_sentences(status: Fields) -> Iterator[Finding]:
         yield Finding(ERROR, "backends_down", Wording(text), about={"pool": pool}, subject=text)
 
 
-def former_ids(found: Sequence[Finding]) -> dict[str, str]:
+def former_ids(findings: Sequence[Finding]) -> dict[str, str]:
     """Map each finding's id to the id that releases up to 0.4.1 would give it now.
 
     Those releases have one finding for all dead backends of a pool, or all silent `join` addresses.
     """
-    texts = _former_texts(found)
-    return {each.id: id_of(each.kind, texts[each.id]) for each in found}
+    texts = _former_texts(findings)
+    return {finding.id: id_of(finding.kind, texts[finding.id]) for finding in findings}
 
 
-def as_muted(found: Sequence[Finding], targets: Collection[str]) -> list[Finding]:
-    """Return the findings to send; those muted by a former id get that id and its text.
+def as_muted(findings: Sequence[Finding], mute_targets: Collection[str]) -> list[Finding]:
+    """Return the findings to send to peers; those muted by a legacy id get that id and its text.
 
     Otherwise a member up to 0.4.1 would not match them with the mute, and would post them.
+
+    Args:
+        mute_targets: the kinds and ids that are muted.
     """
-    if not targets:
-        return list(found)
-    texts = _former_texts(found)
-    shaped = dict[str, Finding]()
-    for each in found:
-        former = id_of(each.kind, text := texts[each.id])
-        if former != each.id and former in targets:
-            about = {part: name for part, name in each.about.items() if part != "backend"}
-            as_before = each.reworded(text, each.detail).with_incident(id=former)
-            shaped.setdefault(former, as_before._replace(about=about))
+    if not mute_targets:
+        return list(findings)
+
+    texts = _former_texts(findings)
+    by_id = dict[str, Finding]()
+    for finding in findings:
+        text = texts[finding.id]
+        legacy_id = id_of(finding.kind, text)
+        if legacy_id != finding.id and legacy_id in mute_targets:
+            # The dead backends of a pool share one legacy id, so they collapse into one finding,
+            # which names no single backend.
+            about = {key: name for key, name in finding.about.items() if key != "backend"}
+            legacy = finding.reworded(text, finding.detail).with_incident(id=legacy_id)
+            by_id.setdefault(legacy_id, legacy._replace(about=about))
         else:
-            shaped[each.id] = each
-    return list(shaped.values())
+            by_id[finding.id] = finding
+    return list(by_id.values())
 
 
-def unless_posted(found: Sequence[Finding], starts: Mapping[str, Notice]) -> list[Finding]:
-    """Drop the findings already posted under a former id; `starts` are the open alerts by id."""
-    former = former_ids(found)
+def unless_posted(findings: Sequence[Finding], open_alerts: Mapping[str, Notice]) -> list[Finding]:
+    """Drop the findings already posted under a legacy id; `open_alerts` is keyed by id."""
+    legacy_by_id = former_ids(findings)
 
-    def is_posted(each: Finding) -> bool:
-        start = starts.get(former[each.id])
-        return start is not None and (start.is_error or each.severity != ERROR)
+    def is_posted(finding: Finding) -> bool:
+        alert = open_alerts.get(legacy_by_id[finding.id])
+        # A warning that has become an error is posted again.
+        return alert is not None and (alert.is_error or finding.severity != ERROR)
 
-    return [each for each in found if each.id in starts or not is_posted(each)]
+    return [finding for finding in findings if finding.id in open_alerts or not is_posted(finding)]
 
 
-def still_open(found: Sequence[Finding], starts: Mapping[str, Notice]) -> set[str]:
-    """Return the former ids whose alerts must stay open, because the problem persists."""
-    ids = set(former_ids(found).values())
-    pools = {each.about["pool"] for each in found if is_of_one_backend(each)}
-    for start in starts.values() if pools else ():
-        posted = json.loads(start.finding)
-        is_joint = posted["kind"] == "backends_down" and posted["text"].startswith("Backends ")
-        if is_joint and posted["about"].get("pool") in pools:
-            ids.add(start.id)
+def still_open(findings: Sequence[Finding], open_alerts: Mapping[str, Notice]) -> set[str]:
+    """Return the legacy ids whose alerts must stay open, because the problem persists."""
+    ids = set(former_ids(findings).values())
+    affected_pools = {finding.about["pool"] for finding in findings if is_of_one_backend(finding)}
+    # The text of a legacy alert lists the dead backends of a pool, so its id no longer matches once
+    # that list changes. Such an alert stays open while any backend of its pool is down.
+    for alert in open_alerts.values() if affected_pools else ():
+        posted = json.loads(alert.finding)
+        is_list = posted["kind"] == "backends_down" and posted["text"].startswith("Backends ")
+        if is_list and posted["about"].get("pool") in affected_pools:
+            ids.add(alert.id)
     return ids
 
 
-def _former_texts(found: Sequence[Finding]) -> dict[str, str]:
-    unmet = list[str]()
-    down = dict[str, list[str]]()
-    for each in found:
-        if is_of_one_backend(each):
-            down.setdefault(each.about["pool"], []).append(each.about["backend"])
-        elif _is_of_one_address(each):
-            unmet.append(each.text.removeprefix(_UNMET))
+def _former_texts(findings: Sequence[Finding]) -> dict[str, str]:
+    """Return the text that releases up to 0.4.1 would give each finding, by its present id."""
+    silent_addresses = list[str]()
+    down_by_pool = dict[str, list[str]]()
+    for finding in findings:
+        if is_of_one_backend(finding):
+            down_by_pool.setdefault(finding.about["pool"], []).append(finding.about["backend"])
+        elif _is_of_one_address(finding):
+            silent_addresses.append(finding.text.removeprefix(_UNMET))
 
-    def text_of(each: Finding) -> str:
-        if is_of_one_backend(each):
-            return _backends_down(each.about["pool"], down[each.about["pool"]])
-        if _is_of_one_address(each):
-            return _UNMET + ", ".join(unmet)
-        return _FORMER_TEXTS.get(each.text, each.text)
+    def text_of(finding: Finding) -> str:
+        if is_of_one_backend(finding):
+            return _backends_down(finding.about["pool"], down_by_pool[finding.about["pool"]])
+        if _is_of_one_address(finding):
+            return _UNMET + ", ".join(silent_addresses)
+        return _FORMER_TEXTS.get(finding.text, finding.text)
 
-    return {each.id: text_of(each) for each in found}
+    return {finding.id: text_of(finding) for finding in findings}
 
 
 def with_facts(backend: BackendView) -> BackendView:
-    """Add `in_panic` and `is_idle_backup`, which releases up to 0.4.1 report only as text."""
+    """Fill in `in_panic` and `is_idle_backup`, which releases up to 0.4.1 report only as text."""
     from meshlb.monitoring.decoded_views import decode  # Only commands need it.
 
-    in_words = {
+    from_text = {
         "in_panic": "serves although its check fails: " in backend.reason,
         "is_idle_backup": "backup" in backend.reserve,
     }
-    return decode(BackendView, {**in_words, **backend.json})
+    # If the node has sent these fields itself, its values win.
+    return decode(BackendView, {**from_text, **backend.json})
 
 
 def _is_of_one_address(finding: Finding) -> bool:
+    """Return whether `finding` says that no node answers at one single address of `join`."""
     return finding.text.startswith(_UNMET) and ", " not in finding.text
 
 

@@ -1,11 +1,13 @@
-"""A *finding* is a problem that monitoring reports; a `FindingType` is its template.
+"""Defines `Finding`, a problem that monitoring reports, and `FindingType`, its template.
 
-A rule declares each `FindingType` that it looks for, and calls it with the figures of a case:
+A finding is like an alert in Prometheus. A rule declares each `FindingType` that it looks for, and
+calls it with the figures of a case, which fill the placeholders in its texts:
 
     SLOW = FindingType("slow", WARNING, "{pool}", text="Pool {pool} is slow", detail="{took_s} s")
     yield SLOW(pool="app", took_s=2.5)
 
-Decide by a finding's `kind`, `severity`, `about` or template, never by its `text` or `detail`.
+Once a finding has lasted long enough to be reported, it is an open incident. Code must decide by a
+finding's `kind`, `severity`, `about` or template, never by its `text` or `detail`.
 """
 
 import hashlib
@@ -32,7 +34,7 @@ dead backend: if the rule dropped its finding, operators would be told that the 
 """
 
 ABOUT_KEYS: Final = ("listener", "route", "pool", "backend", "member", "file")
-"""The figures with these names are copied into a finding's `about`."""
+"""The figures with these names are also copied into `Finding.about`."""
 
 KINDS: Final[set[str]] = set()
 """The kinds of all declared finding types. Each has a section in docs/troubleshooting.md."""
@@ -42,12 +44,15 @@ class FindingType:
     """A template for one type of finding; its texts are `str.format` strings.
 
     Attributes:
-        subject: tells a finding from others of its kind, and so makes its id. Mutes and pagers keep
-            ids, so it must never change, and must name nothing that varies during an incident.
-            Those that date from 0.4 are the sentences from which that release made its ids.
+        kind: the category, such as "backends_down", which several types may share.
+        subject: tells a finding from others of its kind, and is hashed into its id. Mutes and
+            pagers keep ids, so it must never change, and must name nothing that varies during an
+            incident. Subjects that date from release 0.4 are whole sentences, because that release
+            made its ids from those.
         text: a short sentence; by default the subject.
         detail: the figures, the reason or the remedy.
-        grade: orders the stages of one severity, from 1 for the mildest; 0 if they are alike.
+        grade: ranks the variants (see `stage`) that have the same severity, from 1 for the mildest;
+            0 if none is worse than another.
     """
 
     def __init__(
@@ -71,7 +76,14 @@ class FindingType:
     def __call__(
         self, *, severity: str = "", since: str | None = None, after_s: float = 0.0, **figures: Any
     ) -> "Finding":
-        """Return a finding. A list among the `figures` is shown by its first few names."""
+        """Return a finding of this type.
+
+        Args:
+            severity: replaces the severity of the type.
+            since: when the problem began, as an ISO time, if the rule knows that.
+            after_s: how long the finding must persist before it is reported.
+            figures: the values for the placeholders. A list is shown by its first few names.
+        """
         return Finding(
             severity or self.severity,
             self.kind,
@@ -84,14 +96,14 @@ class FindingType:
         )
 
     def stage(self, severity: str, text: str, *, detail: str = "", grade: int = 0) -> "FindingType":
-        """Return a variant with another severity or text; its findings keep the same id."""
+        """Return a variant for another stage of the same problem; its findings keep the same id."""
         detail = detail or self.detail
         grade = grade or self.grade
         return FindingType(self.kind, severity, self.subject, text=text, detail=detail, grade=grade)
 
 
 class Wording(NamedTuple):
-    """A finding's finished texts, and their template if this node has made them from one."""
+    """A finding's rendered texts, and their template if this node has made them from one."""
 
     text: str
     detail: str = ""
@@ -116,12 +128,15 @@ class LazyWording(NamedTuple):
 
 
 class Incident(NamedTuple):
-    """How a finding is reported; `incidents`, `merging` and `mutes` fill this in."""
+    """The reporting state of a finding; `incidents`, `merging` and `mutes` fill this in."""
 
     id: str = ""
     since: str | None = None
+    """When the problem began, as an ISO time."""
     nodes: tuple[str, ...] = ()
+    """The nodes that report the problem."""
     muted_until: str | None = None
+    """When the operator's mute ends, as an ISO time; None if the finding is not muted."""
 
 
 class Finding(NamedTuple):
@@ -143,7 +158,7 @@ class Finding(NamedTuple):
     after_s: float = 0.0
     """How long the finding must persist before it is reported, like `for` in Prometheus."""
     stands_for: int = 1
-    """How many findings this one represents; more than 1 only in "And 12 more"."""
+    """How many findings this one represents; more than 1 only for a summary like "And 12 more"."""
     incident: Incident = Incident()
 
     @property
@@ -158,12 +173,12 @@ class Finding(NamedTuple):
 
     @property
     def extent(self) -> int:
-        """A figure that grows when the finding gets worse at the same severity; 0 without one."""
+        """A number that grows when the problem worsens at the same severity; 0 if there is none."""
         return len(self.backends) or self.grade
 
     @property
     def id(self) -> str:
-        """The name of the finding, which is the same on all nodes and whenever it returns."""
+        """The id of the finding, which is the same on all nodes, and each time that it recurs."""
         return self.incident.id or id_of(self.kind, self.subject)
 
     @property
@@ -182,7 +197,7 @@ class Finding(NamedTuple):
         return ": ".join(filter(None, (self.text, self.detail)))
 
     def reworded(self, text: str, detail: str) -> "Finding":
-        """Return a copy with these finished texts."""
+        """Return a copy that has these rendered texts."""
         return self._replace(wording=Wording(text, detail, self.wording.finding_type))
 
     def with_incident(self, **changes: Any) -> "Finding":
@@ -192,8 +207,9 @@ class Finding(NamedTuple):
     def view(self) -> FindingView:
         """Return the finding as the admin API shows it."""
         fields: Fields = {**self.incident._asdict(), "id": self.id, "about": dict(self.about)}
-        others = FindingView.__dataclass_fields__.keys() - fields.keys()
-        return FindingView(**fields, **{name: getattr(self, name) for name in others})
+        # The view's remaining fields have the same names as attributes of this class.
+        remaining = FindingView.__dataclass_fields__.keys() - fields.keys()
+        return FindingView(**fields, **{name: getattr(self, name) for name in remaining})
 
 
 def id_of(kind: str, subject: str) -> str:
@@ -202,6 +218,7 @@ def id_of(kind: str, subject: str) -> str:
 
 
 def _render(template: str, figures: Fields) -> str:
+    """Fill the placeholders of `template`; a list is shortened to its first few names."""
     return template.format_map(
-        {name: some(each) if isinstance(each, list) else each for name, each in figures.items()}
+        {name: some(value) if isinstance(value, list) else value for name, value in figures.items()}
     )

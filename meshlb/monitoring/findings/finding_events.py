@@ -1,4 +1,4 @@
-"""Logs the starts and ends of the cluster's findings, which makes them events."""
+"""Logs when each finding (reported problem) starts and ends, for the list of recent events."""
 
 import structlog
 
@@ -10,38 +10,53 @@ log = structlog.get_logger()
 
 
 def open_in_events() -> dict[str, tuple[str, bool]]:
-    """Return, by id, the text of each finding that has not ended, and whether it is an error."""
-    found = {}
-    for each in recent.all():
-        if each.event == "finding started":
-            found[each.fields["id"]] = each.fields["text"], each.fields.get("severity") == ERROR
-        elif each.event == "finding ended":
-            found.pop(each.fields["id"], None)
-    return found
+    """Return the findings that the recent events show as started, but not as ended.
+
+    The result maps the id of each to its text, and whether it is an error.
+    """
+    open_findings = {}
+    for entry in recent.all():
+        if entry.event == "finding started":
+            open_findings[entry.fields["id"]] = (
+                entry.fields["text"],
+                entry.fields.get("severity") == ERROR,
+            )
+        elif entry.event == "finding ended":
+            open_findings.pop(entry.fields["id"], None)
+    return open_findings
 
 
 class FindingEvents:
-    """Logs a change once two evaluations in a row have shown it."""
+    """Logs the start or end of a finding once two evaluations in a row have shown it."""
 
     def __init__(self) -> None:
         self._open = open_in_events()
+        """The findings whose start was logged, by id: their text, and whether they are errors."""
         self._previous = set(self._open)
+        """The ids of the findings in the previous evaluation."""
 
-    def observe(self, found: list[Finding]) -> None:
+    def observe(self, findings: list[Finding]) -> None:
         """Log the starts and ends that the current findings confirm."""
-        for it in found:
-            is_news = it.id not in self._open or (it.severity == ERROR and not self._open[it.id][1])
-            if is_news and it.id in self._previous:
-                self._open[it.id] = it.text, it.severity == ERROR
+        for finding in findings:
+            # A warning that has become an error is logged as started again.
+            is_new = finding.id not in self._open or (
+                finding.severity == ERROR and not self._open[finding.id][1]
+            )
+            if is_new and finding.id in self._previous:
+                self._open[finding.id] = finding.text, finding.severity == ERROR
                 log.info(
                     "finding started",
-                    id=it.id,
-                    severity=it.severity,
-                    text=it.text,
-                    detail=it.detail,
+                    id=finding.id,
+                    severity=finding.severity,
+                    text=finding.text,
+                    detail=finding.detail,
                 )
-        present = {each.id for each in found}
-        gone = self._open.keys() - present - self._previous
-        for ended in sorted(gone.difference(former_ids(found).values())) if gone else ():
-            log.info("finding ended", id=ended, text=self._open.pop(ended)[0])
-        self._previous = present
+
+        current_ids = {finding.id for finding in findings}
+        gone_ids = self._open.keys() - current_ids - self._previous
+        # A release up to 0.4.1 may have logged the start of a current finding under another id.
+        for ended_id in (
+            sorted(gone_ids.difference(former_ids(findings).values())) if gone_ids else ()
+        ):
+            log.info("finding ended", id=ended_id, text=self._open.pop(ended_id)[0])
+        self._previous = current_ids

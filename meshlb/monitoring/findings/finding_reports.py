@@ -1,7 +1,8 @@
-"""Exchanges the findings of each node with the other members.
+"""Exchanges the findings (detected problems) of each node with the other members.
 
-So `meshlb status` at any node also shows that another node's disk is full. A *report* replaces all
-earlier findings of its sender. A healthy node sends just one empty report per peer connection.
+That is how `meshlb status` at any node can show that another node's disk is full. Each report lists
+all findings of its sender, and replaces the previous report. A healthy node sends just one empty
+report per peer connection.
 
 Spec: protocol/spec/broadcast.md, B71.
 """
@@ -28,15 +29,16 @@ STALE_S: Final = 15.0
 """How long a report is kept after its sender disconnects, so that findings survive an upgrade."""
 
 DETAILS_EVERY_S: Final = 10.0
-"""The least time between reports that differ only in details, which often have running figures."""
+"""The least time between reports that differ only in details, such as a count that keeps rising."""
 
 PAGES_MAX: Final = 16
-"""The most payloads of a report. Errors come first, so a longer one loses its warnings."""
+"""The most pages (messages) of a report. Errors come first, so a longer one loses warnings first.
+"""
 
 TEXT_BYTES_MAX: Final = 600
 NODES_MAX: Final = 8
 BACKENDS_MAX: Final = 48
-"""The limits of a reported finding, so that any fits one payload."""
+"""The limits on a finding's texts, nodes and backends, so that it fits into one message."""
 
 
 class ReportedFinding(NamedTuple):
@@ -57,7 +59,7 @@ class ReportedFinding(NamedTuple):
 
 
 class FindingsPage(NamedTuple):
-    """A part of a member's report; they are numbered from 0."""
+    """One message of a member's report; the pages are numbered from 0."""
 
     number: int
     is_last: bool
@@ -73,7 +75,9 @@ class FindingReports:
     def __init__(self, mesh: Mesh) -> None:
         self._best_effort = mesh.best_effort
         self._incomplete: dict[str, list[FindingsPage]] = {}
+        """The pages received so far of each member's unfinished report."""
         self._sent: Sequence[Finding] | None = None
+        """The findings that were last broadcast; None before the first report."""
         self._sent_at = -math.inf
         self._reports = Reports[list[Finding]](
             mesh,
@@ -81,7 +85,7 @@ class FindingReports:
             self._receive,
             Until.GONE | Until.DISCONNECTED,
             grace_s=STALE_S,
-            greet=self._send_to,
+            greet=self._send_to,  # A member that connects may have missed the last report.
             on_end=lambda member, _: self._incomplete.pop(member, None),
         )
 
@@ -90,31 +94,46 @@ class FindingReports:
         return dict(self._reports.latest().items())
 
     def send(self, found: Sequence[Finding]) -> None:
-        """Report this node's dated findings, unless the members know them."""
+        """Broadcast this node's findings if they have changed since the last report.
+
+        A change that affects only their details is sent once enough time has passed.
+        """
         now = trio.current_time()
-        sent = self._sent
-        # A large cluster waits longer, so that a node reads about two such reports a second.
-        is_due = now - self._sent_at >= max(DETAILS_EVERY_S, len(self._reports.latest()) / 2)
-        if sent is None or _outline(found) != _outline(sent) or (is_due and found != sent):
+        last_sent = self._sent
+        # A large cluster waits longer, so that a node receives about two reports a second that only
+        # update details.
+        are_details_due = now - self._sent_at >= max(
+            DETAILS_EVERY_S, len(self._reports.latest()) / 2
+        )
+        if (
+            last_sent is None
+            or _outline(found) != _outline(last_sent)
+            or (are_details_due and found != last_sent)
+        ):
             self._sent = found
             self._sent_at = now
             self._send_to(None)
 
     def _send_to(self, member: NodeName | None) -> None:
+        """Send the last report to `member`, or to all members if that is None."""
         if self._sent is not None:
             self._best_effort.post(FINDINGS, *_pages(self._sent), to=member)
 
     def _receive(self, sender: NodeName, page: FindingsPage) -> None:
-        earlier = self._incomplete.pop(sender, [])
-        pages = [*earlier, page] if page.number else [page]
+        earlier_pages = self._incomplete.pop(sender, [])
+        pages = [*earlier_pages, page] if page.number else [page]  # Page 0 begins a new report.
         if page.number != len(pages) - 1 or len(pages) > PAGES_MAX:
-            return
+            return  # A page is missing, or there are too many, so the whole report is ignored.
         if not page.is_last:
             self._incomplete[sender] = pages
             return
-        since = {each.id: each.since for each in self._reports.latest().get(sender, ())}
-        rows = (row for each in pages for row in each.findings)
-        self._reports.keep(sender, [_finding(row, since.get(row.id)) for row in rows])
+
+        # A finding that is already known keeps its start time; only a new one is dated by its age.
+        start_times = {
+            finding.id: finding.since for finding in self._reports.latest().get(sender, ())
+        }
+        rows = (row for part in pages for row in part.findings)
+        self._reports.keep(sender, [_finding(row, start_times.get(row.id)) for row in rows])
 
 
 def age_s(finding: Finding) -> float:
@@ -124,13 +143,18 @@ def age_s(finding: Finding) -> float:
     return max(0.0, time.time() - datetime.fromisoformat(finding.since).timestamp())
 
 
-def _outline(found: Iterable[Finding]) -> set[tuple[str, str, int, int]]:
-    return {(each.id, each.severity, each.grade, len(each.causes)) for each in found}
+def _outline(findings: Iterable[Finding]) -> set[tuple[str, str, int, int]]:
+    """Return the properties of the findings whose change is reported without delay."""
+    return {
+        (finding.id, finding.severity, finding.grade, len(finding.causes)) for finding in findings
+    }
 
 
-def _pages(found: Iterable[Finding]) -> list[FindingsPage]:
-    pages = list(islice(paginate(map(_reported, found)), PAGES_MAX))
-    return [FindingsPage(n, n == len(pages) - 1, rows) for n, rows in enumerate(pages)]
+def _pages(findings: Iterable[Finding]) -> list[FindingsPage]:
+    pages = list(islice(paginate(map(_reported, findings)), PAGES_MAX))
+    return [
+        FindingsPage(number, number == len(pages) - 1, rows) for number, rows in enumerate(pages)
+    ]
 
 
 def _reported(finding: Finding) -> ReportedFinding:
@@ -142,7 +166,7 @@ def _reported(finding: Finding) -> ReportedFinding:
         detail=_clipped(finding.detail),
         age_ms=round(1_000 * age_s(finding)),
         stands_for=finding.stands_for,
-        about={what: _clipped(name) for what, name in finding.about.items()},
+        about={key: _clipped(name) for key, name in finding.about.items()},
         causes=tuple(map(_clipped, finding.causes[:CAUSES_MAX])),
         nodes=finding.incident.nodes[:NODES_MAX],
         backends=finding.backends[:BACKENDS_MAX],
@@ -152,8 +176,8 @@ def _reported(finding: Finding) -> ReportedFinding:
 
 def _clipped(text: str) -> str:
     encoded = text.encode(errors="replace")
-    more = "…" if len(encoded) > TEXT_BYTES_MAX else ""
-    return encoded[:TEXT_BYTES_MAX].decode(errors="ignore") + more
+    ellipsis = "…" if len(encoded) > TEXT_BYTES_MAX else ""
+    return encoded[:TEXT_BYTES_MAX].decode(errors="ignore") + ellipsis
 
 
 def _finding(row: ReportedFinding, since: str | None) -> Finding:

@@ -1,4 +1,8 @@
-"""Collects the `Evidence` of a running node, applies the rules to it, and dates the findings."""
+"""Applies the monitoring rules to a running node, which yields its findings (detected problems).
+
+`Health` takes a snapshot of the node's state (`Evidence`), passes it to the rules, and adds a start
+time to each finding that has lasted long enough to be reported.
+"""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -22,6 +26,11 @@ class Health:
     """Finds out what is wrong with one node."""
 
     def __init__(self, sources: LiveSources, watch: OutageWatch, since: dict[str, str]) -> None:
+        """Prepare to judge one node.
+
+        Args:
+            since: the start times of the open incidents, by id; this dict is updated in place.
+        """
         self._sources = sources
         self._member = sources.member
         self._serving = sources.serving
@@ -42,14 +51,20 @@ class Health:
             unserved: the findings about clients that are not served.
             degraded_pools: the pools with a backend that is not up, for whatever reason.
         """
+        # Of the degraded pools, only those with a backend that is down can open an incident. The
+        # others matter only for keeping one open, as when a dead backend has been drained.
         if not self._incidents.has_open("backends_down", "redundancy"):
-            degraded_pools = status.backends_down  # The others would only continue incidents.
+            degraded_pools = status.backends_down
         evidence = self._collect_evidence(status, members, unserved, degraded_pools)
-        found = findings_of(evidence, self._sources, self._results)
-        silent = {it.name for it in evidence.members if it.state in ("suspect", "dead")}
+        findings = findings_of(evidence, self._sources, self._results)
+
+        silent_members = {
+            member.name for member in evidence.members if member.state in ("suspect", "dead")
+        }
         incidents = self._incidents.update(
-            found, now=evidence.now, uptime_s=status.uptime_s, silent=silent
+            findings, now=evidence.now, uptime_s=status.uptime_s, silent=silent_members
         )
+        # `with_grace` shows some errors as warnings at first, because they may soon pass.
         return by_severity(with_grace(incidents, evidence))
 
     def _collect_evidence(
@@ -75,6 +90,7 @@ class Health:
             lacks_new_secret=bool(mesh.keys and mesh.keys.lacks_new_secret),
             refused_credentials=reloader.credentials.refused,
             pools={pool: self._backends_of(pool) for pool in degraded_pools},
+            # A pool in panic mode ignores its health checks, because too many of them fail.
             panics=[
                 (name, reason)
                 for name, pool in plane.pools.items()
@@ -85,17 +101,25 @@ class Health:
             trust=[*reloader.dates.of_trust(utc_now()), *member.certificate_watch.warnings],
             outages=outages,
             tls_files=self._watch.tls_files,
-            changes=recent_changes() if outages else (),
+            changes=recent_changes() if outages else (),  # They may explain an outage.
             votes_unsaved=None if consensus is None else consensus.degraded,
             awaited_voters=() if consensus is None else consensus.machine.awaited_voters,
-            unusable_stores=[str(each) for each in member.directory.unusable],
-            diagnoses=[self._with_effective_duties(each) for each in mesh.fitness.diagnoses()],
+            unusable_stores=[str(store) for store in member.directory.unusable],
+            diagnoses=[
+                self._with_effective_duties(diagnosis) for diagnosis in mesh.fitness.diagnoses()
+            ],
+            # A tie is a partial partition. It is broken once one of its two sides stands aside.
             tie=mesh.membership.ties.tie,
             is_tie_broken=bool(mesh.membership.ownership.other_side),
         )
 
     def _with_effective_duties(self, diagnosis: Diagnosis) -> Diagnosis:
-        """Do not report duties as given up while new sessions still depend on that member."""
+        """Return `diagnosis` without the duties that the degraded member could not really give up.
+
+        A degraded member offers to give up its slots, the ranges of session keys for which it
+        agrees on new sessions. Unless that has taken effect, new sessions still depend on the
+        member, so these duties are not reported as given up.
+        """
         ownership = self._member.mesh.membership.ownership
         resigned_members = {ownership.excused, ownership.resigned_owner}
         if Duty.SLOTS in diagnosis.given_up and resigned_members.isdisjoint(diagnosis.members):
@@ -103,21 +127,23 @@ class Health:
         return diagnosis
 
     def _backends_of(self, name: str) -> list[BackendFacts]:
+        """Return the state of each backend of the pool `name`, as the rules need it."""
         pool = self._serving.plane.pools[PoolName(name)]
         now = time.monotonic()
-        check = pool.settings.health
-        role_known_s = check.interval_s * check.fall + 2 * check.timeout_s
+        health_check = pool.settings.health
+        # The health checks need this long to tell a standby from a failed backend.
+        role_known_s = health_check.interval_s * health_check.fall + 2 * health_check.timeout_s
         return [
             BackendFacts(
-                name=each.name,
-                is_healthy=each.healthy,
-                reason=each.reason,
-                for_s=now - each.state_since,
-                is_wanted=each.admin_state is BackendState.UP,
-                is_starting=now < each.starts_until,
-                is_standby=each.is_standby,
-                backup=each.precedence[0],
-                role_known_s=role_known_s if check.has_standbys else 0.0,
+                name=backend.name,
+                is_healthy=backend.healthy,
+                reason=backend.reason,
+                for_s=now - backend.state_since,
+                is_wanted=backend.admin_state is BackendState.UP,
+                is_starting=now < backend.starts_until,
+                is_standby=backend.is_standby,
+                backup=backend.precedence[0],  # Its backup tier; 0 for a regular backend.
+                role_known_s=role_known_s if health_check.has_standbys else 0.0,
             )
-            for each in pool.backends.values()
+            for backend in pool.backends.values()
         ]

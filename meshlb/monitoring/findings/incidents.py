@@ -1,4 +1,8 @@
-"""Tracks a node's *incidents*: findings that have lasted long enough to be reported."""
+"""Decides which of a node's findings (detected problems) are reported, and since when.
+
+A finding becomes an open incident once it has lasted for its `after_s`, much as a Prometheus alert
+goes from pending to firing.
+"""
 
 from collections.abc import Collection, Iterable
 from typing import Final
@@ -14,18 +18,24 @@ class Incidents:
     """Opens an incident for each finding that has lasted long enough, and dates it."""
 
     def __init__(self, since: dict[str, str], earlier: Collection[str] = ()) -> None:
-        """`since` maps the ids of open incidents to their start times; it is updated in place.
+        """Continue with the incidents from before an upgrade or a restart.
 
-        `earlier` has the ids of the incidents that were open when the node last ran.
+        Args:
+            since: the start times of the open incidents, by id; this dict is updated in place.
+            earlier: the ids of the incidents that were open when the node last ran.
         """
         self._since = since
         self._earlier = earlier
         self._seen_at: dict[str, float] = {}
+        """The node's uptime when each current finding was first seen, by id."""
         self._open: list[Finding] = []
 
     def has_open(self, *kinds: str) -> bool:
         """Return whether an incident of one of these kinds is open."""
-        return any(name.partition("-")[0] in kinds for name in (*self._since, *self._earlier))
+        # An id is the kind, a hyphen and a hash.
+        return any(
+            finding_id.partition("-")[0] in kinds for finding_id in (*self._since, *self._earlier)
+        )
 
     def update(
         self,
@@ -37,23 +47,37 @@ class Incidents:
     ) -> list[Finding]:
         """Return the `findings` that are open incidents, each with its earliest known start.
 
-        All other incidents end, unless they are about `silent` members, which cannot be judged.
+        All other incidents end, unless they are about `silent` members. Those are suspect or dead,
+        so it is unknown whether their problems persist.
         """
         if uptime_s > RESUME_S:
             self._earlier = ()
+
         current: dict[str, Finding] = {}
-        for each in (*findings, *(it for it in self._open if it.about.get("member") in silent)):
-            current.setdefault(each.id, each)
-        self._seen_at = {name: self._seen_at.get(name, uptime_s) for name in current}
-        since = {}
+        about_silent = (
+            incident for incident in self._open if incident.about.get("member") in silent
+        )
+        for finding in (*findings, *about_silent):
+            current.setdefault(finding.id, finding)
+        self._seen_at = {
+            finding_id: self._seen_at.get(finding_id, uptime_s) for finding_id in current
+        }
+
+        start_times = {}
         self._open = []
-        for name, each in current.items():
+        for finding_id, finding in current.items():
             # In an upgrade from a release up to 0.4.1, most times are keyed by subject.
-            began = self._since.get(name) or self._since.get(each.subject)
-            if began or name in self._earlier or uptime_s - self._seen_at[name] >= each.after_s:
+            known_start = self._since.get(finding_id) or self._since.get(finding.subject)
+            was_open = known_start or finding_id in self._earlier
+            if was_open or uptime_s - self._seen_at[finding_id] >= finding.after_s:
                 # Keep the earlier time: after an upgrade, a dead member seems newly dead.
-                since[name] = min(filter(None, (each.since, began)), default=iso_time(now))
-                self._open.append(each.with_incident(id=name, since=since[name]))
+                start_times[finding_id] = min(
+                    filter(None, (finding.since, known_start)), default=iso_time(now)
+                )
+                self._open.append(
+                    finding.with_incident(id=finding_id, since=start_times[finding_id])
+                )
+
         self._since.clear()
-        self._since.update(since)
+        self._since.update(start_times)
         return list(self._open)

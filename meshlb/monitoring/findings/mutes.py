@@ -1,10 +1,12 @@
 """Lets operators silence a known problem on all nodes for a limited time.
 
-A *finding* is a problem that monitoring reports. A *mute* covers one finding, or all of a kind. For
-example, an operator mutes a warning for a day; if it becomes an error, it is reported again.
+A mute is like a silence in Alertmanager. It covers one finding (reported problem), or all findings
+of a kind. For example, an operator mutes a warning for a day; if it becomes an error, it is
+reported again.
 
-Mutes are replicated as overrides, whose number is limited, while that of possible findings is not.
-So mutes share `MUTES_MAX` numbered *slots*, and cannot use up the room for other overrides.
+Mutes are replicated in the table of operators' overrides. That table has a limited size, while the
+number of possible findings has none. So each mute is stored under one of `MUTES_MAX` numbers, its
+slot, and mutes cannot crowd out the other overrides.
 
 Spec: protocol/spec/replication.md, R39.
 """
@@ -28,45 +30,52 @@ CLOCKS_APART_S: Final = 300
 
 
 def mutes_in_force(overrides: Overrides, now: float) -> dict[str, Mute]:
-    """Return the mutes that apply at `now`, by their slots."""
+    """Return the mutes that apply at the Unix time `now`, by their slots."""
     return {
-        each.scope: mute
-        for each in overrides.settings(MUTE)
-        if (mute := MUTE.value_of(each)) and mute.from_s - CLOCKS_APART_S <= now < mute.until_s
+        override.scope: mute
+        for override in overrides.settings(MUTE)
+        if (mute := MUTE.value_of(override)) and mute.from_s - CLOCKS_APART_S <= now < mute.until_s
     }
 
 
 def free_slot(target: str, taken: Collection[str]) -> str | None:
-    """Return a slot by the hash of `target`, so that two nodes rarely take the same at once."""
+    """Return a slot for a mute of `target`; None if all slots are taken.
+
+    The search begins at the hash of `target`, so that two nodes rarely pick the same slot at once.
+    """
     first = zlib.crc32(target.encode())
     slots = (str((first + step) % MUTES_MAX) for step in range(MUTES_MAX))
     return next((slot for slot in slots if slot not in taken), None)
 
 
-def with_mutes(found: Sequence[Finding], mutes: Iterable[Mute]) -> list[Finding]:
+def with_mutes(findings: Sequence[Finding], mutes: Iterable[Mute]) -> list[Finding]:
     """Return the findings, with `muted_until` in those that are muted."""
     by_target = {mute.target: mute for mute in sorted(mutes)}
     if not by_target:
-        return list(found)
-    former = former_ids(found)
-    of_pools = {
-        each.id: mute
-        for summary, parts in summaries(found)
+        return list(findings)
+
+    legacy_by_id = former_ids(findings)  # A mute may name the id that a release up to 0.4.1 gave.
+    # A mute of a pool's summary of dead backends also covers each finding in that summary.
+    summary_mutes = {
+        finding.id: mute
+        for summary, covered in summaries(findings)
         if (mute := by_target.get(summary.id)) and _covers(mute, summary)
-        for each in parts
+        for finding in covered
     }
 
-    def marked(finding: Finding) -> Finding:
-        own = filter(None, map(by_target.get, (finding.kind, finding.id, former[finding.id])))
-        ends = [each.until_s for each in own if _covers(each, finding)]
-        if finding.id in of_pools:
-            ends.append(of_pools[finding.id].until_s)
-        return finding.with_incident(muted_until=iso_time(max(ends))) if ends else finding
+    def with_mute(finding: Finding) -> Finding:
+        targets = finding.kind, finding.id, legacy_by_id[finding.id]
+        matching = filter(None, map(by_target.get, targets))
+        end_times = [mute.until_s for mute in matching if _covers(mute, finding)]
+        if finding.id in summary_mutes:
+            end_times.append(summary_mutes[finding.id].until_s)
+        return finding.with_incident(muted_until=iso_time(max(end_times))) if end_times else finding
 
-    return list(map(marked, found))
+    return list(map(with_mute, findings))
 
 
 def _covers(mute: Mute, finding: Finding) -> bool:
     """Return whether `finding` is no worse than what the operator has muted."""
+    # `mute.backends` is the finding's extent when it was muted, or 0 for no limit.
     has_spread = 0 < mute.backends < finding.extent
     return not has_spread and (mute.covers_errors or finding.severity != ERROR)
