@@ -7,7 +7,7 @@ from meshlb.native import is_compiled
 
 
 def version_line() -> str:
-    """Return the release of this program, and whether it has the compiled part."""
+    """Return the release of this program, and whether it has the compiled C extension."""
     return f"meshlb, version {__version__}" + (", compiled" if is_compiled() else "")
 
 
@@ -22,6 +22,7 @@ def version() -> None:
 def help_(names: tuple[str, ...]) -> None:
     """Show the help of COMMAND, or list all commands."""
     context = click.get_current_context().find_root()
+    # Descend to the command that `names` leads to, which may be a subcommand of a group.
     for name in names:
         if not isinstance(context.command, click.Group):
             break

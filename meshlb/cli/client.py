@@ -1,4 +1,7 @@
-"""A client of a node's admin API. It opens one connection for each request."""
+"""The HTTP client with which commands talk to a node's admin API.
+
+It opens one connection for each request, and turns failures into the errors of `exit_codes`.
+"""
 
 import base64
 import json
@@ -27,11 +30,14 @@ from meshlb.text.host_port import in_ascii, in_brackets
 from meshlb.text.terminal import legible, legible_answer
 
 PREVIEW: Final = "/v1/configuration/preview"
-"""A dry run has its own path: releases up to 0.4.1 would ignore a parameter and apply the file."""
+"""The path for a dry run of a configuration change.
+
+It is a separate path, because releases up to 0.4.1 would ignore a parameter and apply the file.
+"""
 
 TIMEOUT_S: Final = 10.0
 CHANGE_TIMEOUT_S: Final = 20.0
-"""A change also waits for slow disks, and for the other members to confirm it."""
+"""The time-out of a change, which also waits for slow disks and for other members to confirm."""
 
 ADDRESSES: Final = "expected http://HOST:PORT, HOST:PORT or unix:/PATH"
 
@@ -54,14 +60,14 @@ def under_policy(context: ssl.SSLContext) -> ssl.SSLContext:
 
 
 class ClientTls(NamedTuple):
-    """The files for an admin API with TLS; without `ca`, the public CAs are trusted."""
+    """The files for a TLS connection. Without `ca`, the public CAs are trusted."""
 
     ca: Path | None = None
     cert: Path | None = None
     key: Path | None = None
 
     def context(self) -> ssl.SSLContext:
-        """Read the files; raise `CommandUsageError` if one of them cannot be used."""
+        """Return a TLS context with these files; raise `CommandUsageError` if one is unusable."""
         if self.ca is None:
             import certifi
 
@@ -70,7 +76,8 @@ class ClientTls(NamedTuple):
         else:
             context = under_policy(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         if self.ca or self.cert:
-            from meshlb.config.certificates.loading import Authorities, load_certificate  # Slow.
+            # This module is slow to import.
+            from meshlb.config.certificates.loading import Authorities, load_certificate
 
             try:
                 if self.ca is not None:
@@ -83,7 +90,7 @@ class ClientTls(NamedTuple):
 
 
 class _UnixConnection(HTTPConnection):
-    """HTTP through a Unix socket."""
+    """An HTTP connection through a Unix socket."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
         super().__init__("localhost", timeout=timeout_s)
@@ -97,7 +104,10 @@ class _UnixConnection(HTTPConnection):
 
 
 class _UsualConnection(HTTPConnection):
-    """HTTP to the default address, through the node's Unix socket if this user may open it."""
+    """An HTTP connection to the default admin address, which prefers the node's Unix socket.
+
+    A node without an admin token opens that socket too, for root and the node's own user.
+    """
 
     def connect(self) -> None:
         """Connect to the first Unix socket that accepts, or else by TCP."""
@@ -113,7 +123,7 @@ class _UsualConnection(HTTPConnection):
 
 
 class AdminClient:
-    """One node's admin API; `address` is an HTTP URL, `host:port`, or `unix:/path`.
+    """A client of one node's admin API, whose `address` is a URL, `host:port` or `unix:/path`.
 
     Several threads may use it at once.
     """
@@ -132,7 +142,7 @@ class AdminClient:
             address: see the class.
             token: the admin token; None if the node needs none.
             for_programs: return responses unchanged, instead of escaping them for a terminal.
-            tls: the files for `https://`, which they make the default scheme.
+            tls: the files for TLS. If any is given, an address without a scheme uses `https://`.
 
         Raises:
             CommandUsageError: `address` or `token` is malformed.
@@ -149,6 +159,7 @@ class AdminClient:
         self._warned: set[str] = set()
         self.tls = tls or ClientTls()
         self._context: ssl.SSLContext | None = None
+
         scheme = "https" if any(self.tls) else "http"
         url = address if "://" in address else f"{scheme}://{address}"
         if address.startswith("unix:"):
@@ -161,7 +172,7 @@ class AdminClient:
             self._is_secure = parts.scheme == "https"
             self._host = in_ascii(parts.hostname or "")
             self._port = parts.port
-            self._host.encode("idna")
+            self._host.encode("idna")  # This raises for a host name that cannot be looked up.
         except ValueError as error:
             raise CommandUsageError(f"--admin {address}: {error}") from None
         if parts.scheme not in ("http", "https") or not self._host:
@@ -180,27 +191,29 @@ class AdminClient:
                 raise CommandUsageError("the token must be one line of printable characters")
             self._fields["Authorization"] = b"Bearer " + token.encode()
 
-    def moved_to(self, place: str) -> Self | None:
-        """Return a client for the same node, whose admin API is now bound to `place`.
+    def moved_to(self, bind_address: str) -> Self | None:
+        """Return a client for the same node, whose admin API is now bound to `bind_address`.
 
-        Returns None if that address cannot be reached from here, or its port is not known.
+        Return None if that address cannot be reached from here, or if its port is 0 and thus
+        unknown.
         """
-        if place.startswith("unix:"):
-            return self._at(place) if _is_socket(place[5:]) else None
-        host, _, port = place.rpartition(":")
-        here = "127.0.0.1" if self._socket_path else self._host
-        if host in ("0.0.0.0", "[::]"):
-            host = in_brackets(here)
-        elif _is_loopback(host) and not _is_loopback(here):
-            return None
+        if bind_address.startswith("unix:"):
+            return self._at(bind_address) if _is_socket(bind_address[5:]) else None
+
+        host, _, port = bind_address.rpartition(":")
+        current_host = "127.0.0.1" if self._socket_path else self._host
+        if host in ("0.0.0.0", "[::]"):  # The node listens on all its addresses.
+            host = in_brackets(current_host)
+        elif _is_loopback(host) and not _is_loopback(current_host):
+            return None  # That is the loopback interface of another machine.
         scheme = "https" if self._is_secure else "http"
         return None if port == "0" else self._at(f"{scheme}://{host}:{port}")
 
-    def _at(self, place: str) -> Self:
-        return type(self)(place, token=self._token, for_programs=self._for_programs, tls=self.tls)
+    def _at(self, address: str) -> Self:
+        return type(self)(address, token=self._token, for_programs=self._for_programs, tls=self.tls)
 
     def ask(self, path: str, **params: str) -> Any:
-        """GET `path`."""
+        """Send a GET request with the query `params`, and return its JSON response."""
         return self.send("GET", path, timeout_s=TIMEOUT_S, **params)
 
     def send(
@@ -212,48 +225,58 @@ class AdminClient:
         timeout_s: float = CHANGE_TIMEOUT_S,
         **params: str,
     ) -> Any:
-        """Send a request and return its JSON response; `body` is sent as JSON, or as is if bytes.
+        """Send a request, and return its JSON response.
+
+        A `body` of bytes is sent unchanged, and any other as JSON. `params` become the query.
 
         Raises:
             NodeRefusedError: the node refused, cannot be reached, or is not a meshlb node.
         """
-        if params:  # An argument of the command line may hold any bytes, as a client's key may.
+        if params:  # An argument may hold bytes that are not UTF-8, for example in a session key.
             path += "?" + urlencode(params, errors="surrogateescape")
-        may_change = method != "GET" and not path.startswith(PREVIEW)
+
+        may_be_applied = method != "GET" and not path.startswith(PREVIEW)
         try:
             return self._answer(method, *self._exchange(method, path, body, timeout_s))
         except ConnectionLostError:
-            raise
+            raise  # The request may have arrived, so `may_be_applied` stays as it is.
         except NodeRefusedError as error:
-            # After a time-out (no code) or "undecided", the node may still have applied it.
+            # After a time-out (which has no error code) or "undecided", the node may still have
+            # applied the change.
             if error.code not in ("", "undecided") or isinstance(error, NodeUnreachableError):
-                may_change = False
+                may_be_applied = False
             raise
         finally:
-            if may_change:
+            if may_be_applied:
                 self.may_have_changed = True
 
     def fetch(
         self, method: str, path: str, *, body: bytes, timeout_s: float, **params: str
     ) -> bytes:
-        """Send a request like `send`, and return a response that is not JSON."""
+        """Send a request like `send`, but return the body of the response without parsing it."""
         status, content = self._exchange(method, f"{path}?{urlencode(params)}", body, timeout_s)
         if status != 200:
-            self._answer(method, status, content)
+            self._answer(method, status, content)  # This raises the error in the response.
         return content
 
-    def _answer(self, method: str, status: int, text: bytes) -> ApiResponse:
+    def _answer(self, method: str, status: int, body: bytes) -> ApiResponse:
+        """Return the JSON of a successful response, or raise `NodeRefusedError` for any other."""
         try:
-            answer = json.loads(text)
-            if 200 <= status < 300 and isinstance(answer, dict):
-                for warning in answer.get("warnings", ()) if method != "GET" else ():
-                    self.warn(warning)
-                self.is_change_incomplete |= method != "GET" and bool(answer.get("behind"))
-                return ApiResponse(answer if self._for_programs else legible_answer(answer))
-            code, message, *faults = map(legible, _refusal(answer))
+            response = json.loads(body)
+            if 200 <= status < 300 and isinstance(response, dict):
+                if method != "GET":
+                    for warning in response.get("warnings", ()):
+                        self.warn(warning)
+                # `behind` names the members that have not applied the change yet.
+                self.is_change_incomplete |= method != "GET" and bool(response.get("behind"))
+                return ApiResponse(response if self._for_programs else legible_answer(response))
+            code, message, *faults = map(legible, _refusal(response))
         except (ValueError, KeyError, TypeError):
             message = f"not a meshlb admin API (status {status})"
             raise NodeRefusedError(f"{self.address}: {message}") from None
+
+        # "not_found" means that the API has no such path, so the node is too old, unless a wrong
+        # path prefix in the address is the cause.
         if code == "not_found" and not self._base:
             message = f"{self.address}: the node's release is too old for this command; upgrade it"
         raise NodeRefusedError(
@@ -276,40 +299,49 @@ class AdminClient:
     def _exchange(
         self, method: str, path: str, body: object, timeout_s: float
     ) -> tuple[int, bytes]:
+        """Send one request on a new connection, and return the status and body of the response."""
         target = self._base + path
-        fields = dict(self._fields)
+        headers = dict(self._fields)
         content = None
         if isinstance(body, bytes):
-            kind = "toml" if method == "PUT" else "octet-stream"
-            fields["Content-Type"], content = f"application/{kind}", body
+            media_subtype = "toml" if method == "PUT" else "octet-stream"
+            headers["Content-Type"] = f"application/{media_subtype}"
+            content = body
         elif body is not None:
-            fields["Content-Type"], content = "application/json", json.dumps(body).encode()
-        failure = NodeUnreachableError
+            headers["Content-Type"] = "application/json"
+            content = json.dumps(body).encode()
+
+        error_class = NodeUnreachableError
         try:
             if any(self.tls) and not (self._is_secure or self._socket_path):
                 self._check_plain_is_allowed(timeout_s)
             with closing(self._connection(timeout_s)) as connection:
                 connection.connect()
-                failure = ConnectionLostError
+                error_class = ConnectionLostError  # From now on, the request may reach the node.
                 with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
                     # A node that refuses a long body answers, and closes, before reading it all.
-                    connection.request(method, target, content, fields)
+                    connection.request(method, target, content, headers)
                 response = connection.getresponse()
                 return response.status, response.read()
         except TimeoutError:
             raise NodeRefusedError(f"{self.address}: no answer within {timeout_s:g} s") from None
         except (OSError, UnicodeError) as error:
-            if isinstance(error, ssl.SSLError) and (fault := _tls_fault(error)):
-                raise NodeRefusedError(f"{self.address}: {fault}", code="tls_failed") from None
+            if isinstance(error, ssl.SSLError) and (explanation := _tls_fault(error)):
+                raise NodeRefusedError(
+                    f"{self.address}: {explanation}", code="tls_failed"
+                ) from None
             reason = (isinstance(error, OSError) and error.strerror) or str(error)
-            raise failure(f"{self.address}: cannot be reached: {reason}") from None
+            raise error_class(f"{self.address}: cannot be reached: {reason}") from None
         except IncompleteRead:
             raise NodeRefusedError(f"{self.address}: the response was cut off") from None
         except HTTPException:
             raise NodeRefusedError(f"{self.address}: not a meshlb admin API") from None
 
     def _check_plain_is_allowed(self, timeout_s: float) -> None:
-        """Ask without the token first, so that an outdated `http://` does not reveal it."""
+        """Raise `NodeRefusedError` if the API requires TLS, although the address has `http://`.
+
+        This request has no token, so that an outdated `http://` address does not reveal it.
+        """
         with closing(self._connection(timeout_s)) as connection:
             connection.request("GET", f"{self._base}/v1/")
             if b'"tls_required"' in connection.getresponse().read():
@@ -320,9 +352,9 @@ class AdminClient:
         if self._socket_path:
             return _UnixConnection(self._socket_path, timeout_s)
         if not self._is_secure:
-            is_usual = f"{self._host}:{self._port}" == own_socket.USUAL
-            kind = _UsualConnection if is_usual else HTTPConnection
-            return kind(self._host, self._port or 80, timeout=timeout_s)
+            is_default_address = f"{self._host}:{self._port}" == own_socket.USUAL
+            connection_class = _UsualConnection if is_default_address else HTTPConnection
+            return connection_class(self._host, self._port or 80, timeout=timeout_s)
         context = self._context = self._context or self.tls.context()
         return HTTPSConnection(self._host, self._port or 443, timeout=timeout_s, context=context)
 
@@ -366,7 +398,7 @@ def in_path(name: str) -> str:
 
 
 def backend_path(pool: str, backend: str) -> str:
-    """Return the beginning of the paths of the admin API for a backend."""
+    """Return the prefix of the admin API's paths for a backend."""
     return f"/v1/pools/{in_path(pool)}/backends/{in_path(backend)}"
 
 
@@ -375,14 +407,15 @@ def state_path(pool: str, backend: str) -> str:
     return f"{backend_path(pool, backend)}/state"
 
 
-def _refusal(answer: Any) -> list[str]:
+def _refusal(response: Any) -> list[str]:
     """Return the code, the message and the faults of an error response."""
-    error = answer["error"]
+    error = response["error"]
     return [str(error["code"]), str(error["message"]), *map(str, error.get("faults", ()))]
 
 
-def show_json(answer: object) -> None:
+def show_json(response: object) -> None:
     """Print a response as JSON, with control characters escaped so that terminals are safe."""
-    text = json.dumps(answer, indent=2, ensure_ascii=False)
-    unprintable = {each for each in set(text) if not each.isprintable() and each != "\n"}
-    click.echo(text.translate({ord(each): json.dumps(each)[1:-1] for each in unprintable}))
+    text = json.dumps(response, indent=2, ensure_ascii=False)
+    unprintable = {char for char in set(text) if not char.isprintable() and char != "\n"}
+    # Replace each of them by its JSON escape, without the quotes.
+    click.echo(text.translate({ord(char): json.dumps(char)[1:-1] for char in unprintable}))

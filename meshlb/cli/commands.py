@@ -100,7 +100,11 @@ SUMMARIES: Final = {
     "help": "Show the help of COMMAND, or list all commands.",
     "version": "Show the version of this program.",
 }
-"""The first sentence of each command's help, copied to avoid imports. A test keeps them equal."""
+"""The first sentence of each command's help.
+
+The sentences are copied here, so that `--help` need not import every command. A test keeps them
+equal to the originals.
+"""
 
 SYNONYMS: Final = {
     **dict.fromkeys(("undrain", "enable", "resume", "uncordon"), "ready"),
@@ -112,16 +116,20 @@ SYNONYMS: Final = {
     "nodes": "members",
     "backends": "pools",
 }
-"""What to suggest for the commands of other tools; the closest spelling may do the opposite."""
+"""The command to suggest for a word that other tools use.
+
+The command with the closest spelling may do the opposite, as `drain` does for `undrain`.
+"""
 
 MODULES: Final = tuple(row for rows in SECTIONS.values() for row in rows)
+"""The pairs of a module and its commands' names, from all sections."""
 
 
 class CommandGroup(click.Group):
-    """Shows the help, with exit code 2, if no command is given; suggests one after a typo."""
+    """A group that suggests a command after a typo, and prints its help if none is given."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Show the help here: how click does that depends on its release."""
+        """Without arguments, print the help and exit with 2; click's releases differ in this."""
         if not args and not ctx.resilient_parsing:
             click.echo(ctx.get_help(), err=True)
             ctx.exit(exit_codes.CommandUsageError.exit_code)
@@ -131,22 +139,22 @@ class CommandGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Suggest the closest command after a typo; click does that only for options."""
-        typed = args[0]
-        if self.get_command(ctx, typed) is None:
+        typed_name = args[0]
+        if self.get_command(ctx, typed_name) is None:
             from difflib import get_close_matches
 
             names = self.list_commands(ctx)
-            wanted = SYNONYMS[typed] if SYNONYMS.get(typed) in names else typed
-            for meant in get_close_matches(wanted, names, n=1):
-                ctx.fail(f"No such command '{typed}'. Did you mean '{meant}'?")
+            search_term = SYNONYMS[typed_name] if SYNONYMS.get(typed_name) in names else typed_name
+            for suggestion in get_close_matches(search_term, names, n=1):
+                ctx.fail(f"No such command '{typed_name}'. Did you mean '{suggestion}'?")
         return super().resolve_command(ctx, args)
 
 
 class Commands(CommandGroup):
-    """Finds commands in their modules, and ends every failure with one line."""
+    """The top-level group, which imports commands lazily and prints errors in a uniform way."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the commands grouped by family, not alphabetically."""
+        """Return the commands in the order of `SECTIONS`, not alphabetically."""
         return [name for _, names in MODULES for name in names]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -166,15 +174,18 @@ class Commands(CommandGroup):
         """Import the module of this command, and return the command."""
         for module, names in MODULES:
             if cmd_name in names:
+                function_name = cmd_name.replace("-", "_")
                 # Python reserves these names, so the functions are `import_` and `help_`.
-                function = cmd_name.replace("-", "_") + "_" * (cmd_name in ("import", "help"))
-                found = getattr(import_module(f"meshlb.cli.{module}"), function)
-                assert isinstance(found, click.Command)
-                return found
+                if cmd_name in ("import", "help"):
+                    function_name += "_"
+                command = getattr(import_module(f"meshlb.cli.{module}"), function_name)
+                assert isinstance(command, click.Command)
+                return command
         return None
 
     def main(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Run the command line and exit."""
+        # Have click raise its errors instead of printing them and exiting.
         kwargs["standalone_mode"] = False
         exit_codes.end_with(functools.partial(super().main, *args, **kwargs))
 

@@ -11,16 +11,18 @@ from rich.text import Text
 from meshlb.text.terminal import WIDTH_IN_A_PIPE
 
 GAP: Final = 2
+"""The number of spaces between two columns."""
 
 _MARKS: Final = re.compile(r"([#~?!]*)(.*)")
+"""Splits a column's specification, such as `#?load`, into its marks and its heading."""
 
 
 def console() -> Console:
     """Return a console for stdout that interprets no markup."""
-    made = Console(highlight=False, markup=False, emoji=False)
-    if not made.is_terminal:
-        made.width = WIDTH_IN_A_PIPE
-    return made
+    stdout_console = Console(highlight=False, markup=False, emoji=False)
+    if not stdout_console.is_terminal:
+        stdout_console.width = WIDTH_IN_A_PIPE
+    return stdout_console
 
 
 class Column:
@@ -30,15 +32,19 @@ class Column:
         name: its heading.
         is_number: the cells are numbers, aligned to the right.
         wraps: the cells may wrap between words.
-        is_optional: the column is left out if there is no room for it.
-        is_preferred: the column is left out only if the rows would otherwise become paragraphs.
+        is_optional: the column is among the first to be left out if the table is too wide.
+        is_preferred: the column is left out only if dropping the optional ones is not enough.
     """
 
     __slots__ = ("is_number", "is_optional", "is_preferred", "name", "wraps")
 
-    def __init__(self, marked: str) -> None:
-        """Read the marks before the name: `#` a number, `~` wraps, `?` optional, `!` preferred."""
-        match = _MARKS.fullmatch(marked)
+    def __init__(self, spec: str) -> None:
+        """Parse a heading that may have marks in front, such as `#?load`.
+
+        The marks are `#` for `is_number`, `~` for `wraps`, `?` for `is_optional` and `!` for
+        `is_preferred`.
+        """
+        match = _MARKS.fullmatch(spec)
         assert match is not None
         self.name = match[2]
         self.is_number, self.wraps, self.is_optional = (mark in match[1] for mark in "#~?")
@@ -46,16 +52,16 @@ class Column:
 
 
 class TextTable:
-    """A table without lines, in which every address, name and number stays in one piece.
+    """A table without borders, in which no address, name or number is broken across lines.
 
     In a narrow terminal, optional columns are dropped from the right, and a line below names them.
-    If the table is still too wide, the cells of an unnamed last column go below it, and then
-    preferred columns are dropped too. As a last resort, each row becomes a paragraph.
+    If the table is still too wide, the cells of an unnamed last column are printed below it, and
+    then preferred columns are dropped too. As a last resort, each row becomes a paragraph.
     """
 
     def __init__(self, *columns: str, title: str | None = None, has_header: bool = True) -> None:
-        """Begin without rows; `Column` explains the marks in the names of `columns`."""
-        self._columns = [Column(each) for each in columns]
+        """Create an empty table. `Column` explains the marks (`#~?!`) that begin `columns`."""
+        self._columns = [Column(spec) for spec in columns]
         self._title = title
         self._has_header = has_header
         self._rows: list[Sequence[Text]] = []
@@ -63,104 +69,116 @@ class TextTable:
     def add_row(self, *cells: str | Text) -> None:
         """Add a row, which has a cell for each column."""
         assert len(cells) == len(self._columns)
-        self._rows.append([Text(each) if isinstance(each, str) else each for each in cells])
+        self._rows.append([Text(cell) if isinstance(cell, str) else cell for cell in cells])
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Draw the table for the width of `console`."""
-        shown = list(range(len(self._columns)))
-        below = False
-        widths = self._widths(shown, options.max_width)
-        for number in reversed(range(len(self._columns))):
-            if widths is None and self._columns[number].is_optional:
-                shown.remove(number)
-                widths = self._widths(shown, options.max_width)
+        # These lists hold the indexes of columns. `widths` is None while the table is too wide.
+        visible = list(range(len(self._columns)))
+        is_last_column_below = False
+        widths = self._widths(visible, options.max_width)
+
+        # First, drop optional columns from the right.
+        for index in reversed(range(len(self._columns))):
+            if widths is None and self._columns[index].is_optional:
+                visible.remove(index)
+                widths = self._widths(visible, options.max_width)
+
+        # Second, move an unnamed last column below the table.
         if widths is None and self._has_header and not self._columns[-1].name:
-            below = True
-            widths = self._widths(shown[:-1], options.max_width)
-        in_table = shown[:-1] if below else shown
+            is_last_column_below = True
+            widths = self._widths(visible[:-1], options.max_width)
+        in_table = visible[:-1] if is_last_column_below else visible
+
+        # Third, drop preferred columns.
         if widths is None:
             in_table = self._fitting(in_table, options.max_width)
             widths = self._widths(in_table, options.max_width)
+
         if self._title is not None:
             yield Text(self._title, "italic")
         if widths is None:
-            yield from self._paragraphs(shown)
+            yield from self._paragraphs(visible)
         else:
-            shown = [*in_table, shown[-1]] if below else in_table
+            visible = [*in_table, visible[-1]] if is_last_column_below else in_table
             yield self._drawn(in_table, widths)
-            for row in self._rows if below else ():
-                if row[-1].plain:
-                    yield Text.assemble(row[0], ": ", row[-1])
+            if is_last_column_below:
+                for row in self._rows:
+                    if row[-1].plain:
+                        yield Text.assemble(row[0], ": ", row[-1])
+
         left_out = [
             column.name
-            for number, column in enumerate(self._columns)
-            if number not in shown and any(row[number].plain for row in self._rows)
+            for index, column in enumerate(self._columns)
+            if index not in visible and any(row[index].plain for row in self._rows)
         ]
         if left_out:
             yield Text(f"a wider terminal also shows: {', '.join(left_out)}", "dim")
 
-    def _fitting(self, shown: Sequence[int], room: int) -> list[int]:
-        """Return `shown` with only the preferred columns that fit; the leftmost gets room first."""
-        kept = [number for number in shown if not self._columns[number].is_preferred]
-        for number in shown:
-            if number not in kept and self._widths([*kept, number], room) is not None:
-                kept.append(number)
-        return sorted(kept)
+    def _fitting(self, visible: Sequence[int], max_width: int) -> list[int]:
+        """Return `visible` without the preferred columns that do not fit, trying from the left."""
+        fitting = [index for index in visible if not self._columns[index].is_preferred]
+        for index in visible:
+            if index not in fitting and self._widths([*fitting, index], max_width) is not None:
+                fitting.append(index)
+        return sorted(fitting)
 
-    def _drawn(self, shown: Sequence[int], widths: Sequence[int]) -> RichTable:
-        made = RichTable(
+    def _drawn(self, visible: Sequence[int], widths: Sequence[int]) -> RichTable:
+        table = RichTable(
             box=None,
             pad_edge=False,
             padding=(0, GAP, 0, 0),
             header_style="bold",
             show_header=self._has_header,
         )
-        for number, width in zip(shown, widths, strict=True):
-            column = self._columns[number]
-            made.add_column(
+        for index, width in zip(visible, widths, strict=True):
+            column = self._columns[index]
+            table.add_column(
                 Text(column.name),
                 justify="right" if column.is_number else "left",
                 overflow="fold",
                 width=width,
             )
         for row in self._rows:
-            made.add_row(*(row[number] for number in shown))
-        return made
+            table.add_row(*(row[index] for index in visible))
+        return table
 
-    def _widths(self, shown: Sequence[int], room: int) -> list[int] | None:
-        """Return the width of each column in `shown`; None if they do not fit."""
-        least = []
-        most = []
-        for number in shown:
-            column = self._columns[number]
-            cells = [row[number] for row in self._rows]
+    def _widths(self, visible: Sequence[int], max_width: int) -> list[int] | None:
+        """Return the width of each column in `visible`; None if their sum exceeds `max_width`."""
+        widths = []
+        unwrapped_widths = []
+        for column_index in visible:
+            column = self._columns[column_index]
+            cells = [row[column_index] for row in self._rows]
             if self._has_header:
                 cells.append(Text(column.name))
-            whole = max((each.cell_len for each in cells), default=0)
-            words = (Text(word).cell_len for each in cells for word in each.plain.split())
-            least.append(max(words, default=0) if column.wraps else whole)
-            most.append(whole)
-        spare = room - sum(least) - GAP * (len(shown) - 1)
-        if spare < 0:
-            return None
-        for index, whole in enumerate(most):
-            more = min(spare, whole - least[index])
-            least[index] += more
-            spare -= more
-        return least
+            unwrapped_width = max((cell.cell_len for cell in cells), default=0)
+            word_widths = (Text(word).cell_len for cell in cells for word in cell.plain.split())
+            widths.append(max(word_widths, default=0) if column.wraps else unwrapped_width)
+            unwrapped_widths.append(unwrapped_width)
 
-    def _paragraphs(self, shown: Sequence[int]) -> Iterator[Text]:
+        # Give the spare width to the columns that would have to wrap, from the left.
+        spare_width = max_width - sum(widths) - GAP * (len(visible) - 1)
+        if spare_width < 0:
+            return None
+        for index, unwrapped_width in enumerate(unwrapped_widths):
+            extra_width = min(spare_width, unwrapped_width - widths[index])
+            widths[index] += extra_width
+            spare_width -= extra_width
+        return widths
+
+    def _paragraphs(self, visible: Sequence[int]) -> Iterator[Text]:
         """Yield each row as several lines, with the column names in front."""
         for row in self._rows:
-            yield row[shown[0]]
-            for number in shown[1:]:
-                name = self._columns[number].name
-                if row[number].plain:
-                    yield Text.assemble((f"  {name} " if name else "  ", "dim"), row[number])
+            yield row[visible[0]]
+            for index in visible[1:]:
+                name = self._columns[index].name
+                if row[index].plain:
+                    yield Text.assemble((f"  {name} " if name else "  ", "dim"), row[index])
 
 
-def show(*things: RenderableType) -> None:
+def show(*renderables: RenderableType) -> None:
     """Print texts and tables, one below the other."""
-    where = console()
-    for thing in things:
-        where.print(thing)
+    stdout_console = console()
+    for renderable in renderables:
+        stdout_console.print(renderable)

@@ -1,4 +1,4 @@
-"""The command line of `meshlb demo`, which runs in `meshlb.demo`.
+"""The command line of `meshlb demo`; the demo itself is in `meshlb.demo`.
 
 The options have the names of the fields of `meshlb.demo.director.DemoOptions`.
 """

@@ -16,7 +16,7 @@ STDOUT: Final = 1
 STDERR: Final = 2
 
 INTERRUPTED: Final = 130
-"""What a shell reports for a command that Ctrl-C ended."""
+"""The exit code that a shell reports for a command that Ctrl-C has ended."""
 
 MEANINGS: Final = (
     ("0", "The command has succeeded."),
@@ -37,7 +37,8 @@ MEANINGS: Final = (
 class NodeRefusedError(click.ClickException):
     """The node refused, or cannot be reached; exit code 1.
 
-    `code` is that of the admin API's error, empty if the node has not answered.
+    `code` is the code in the admin API's error response, such as "not_found". It is empty after a
+    failure such as a time-out, which has no such response.
     """
 
     exit_code = 1
@@ -56,7 +57,7 @@ class ConnectionLostError(NodeUnreachableError):
 
 
 class IncompleteChangeError(click.ClickException):
-    """A change is not in force at a live node yet, or a copy has left keys out; exit code 4."""
+    """A live node has not applied a change yet, or a copy has left keys out; exit code 4."""
 
     exit_code = 4
 
@@ -67,13 +68,13 @@ class CommandUsageError(click.ClickException):
     exit_code = 2
 
 
-def end_with(work: Callable[[], object]) -> NoReturn:
-    """Do the work of a command and exit; a number that it returns is the exit code."""
+def end_with(command: Callable[[], object]) -> NoReturn:
+    """Run a command, and exit. If the command returns a number, that is the exit code."""
     open_missing_streams()
     try:
-        outcome = work()
+        result = command()
         sys.stdout.flush()
-        sys.exit(outcome if isinstance(outcome, int) else 0)
+        sys.exit(result if isinstance(result, int) else 0)
     except click.ClickException as error:
         print_error(error.format_message())
         sys.exit(error.exit_code)
@@ -92,7 +93,7 @@ def end_with(work: Callable[[], object]) -> NoReturn:
 
 @contextmanager
 def repeatable() -> Iterator[None]:
-    """After Ctrl-C, say that running the command again completes its job."""
+    """If Ctrl-C interrupts the block, tell the user to run the command again."""
     try:
         yield
     except KeyboardInterrupt:
@@ -110,18 +111,20 @@ def print_error(message: str) -> None:
 
 
 def echo(text: str, *, err: bool = False) -> None:
-    """Print text that may contain untrusted parts, to stdout or stderr."""
+    """Print text to stdout or stderr, escaping any control characters in untrusted parts."""
     click.echo(legible_lines(text), err=err)
 
 
 def open_missing_streams() -> None:
-    """Put /dev/null where stdin, stdout or stderr was closed, as some supervisors do.
+    """Open /dev/null in place of stdin, stdout or stderr if a supervisor has closed them.
 
-    Otherwise the first sockets of a node would get these descriptors, and the output with them.
+    Otherwise the first sockets of a node would get these descriptors, and would receive its output.
     """
-    while (lowest := os.open(os.devnull, os.O_RDWR)) <= STDERR:
-        os.set_inheritable(lowest, True)
-    os.close(lowest)
+    # `os.open` returns the lowest free descriptor, so this fills the gaps among 0, 1 and 2.
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= STDERR:
+        os.set_inheritable(descriptor, True)
+    os.close(descriptor)
+    # Python sets these to None if their descriptors were closed at its start.
     sys.stdout = sys.stdout or os.fdopen(STDOUT, "w", closefd=False)
     sys.stderr = sys.stderr or os.fdopen(STDERR, "w", closefd=False)
 

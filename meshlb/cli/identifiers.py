@@ -14,127 +14,157 @@ from meshlb.monitoring.decoded_views import decode
 from meshlb.views import Explanation, RouteView
 
 FORWARD = "@forward"
-"""The pool of the pins of forward proxies, which `/v1/pools` does not list."""
+"""The pseudo-pool that holds the pins of forward proxies. `/v1/pools` does not list it."""
 
 KNOWN_MAX: Final = 1_000
-"""The most characters of a list of names in an error; a node may have thousands of names."""
+"""The most characters of a list of names in an error message; a node may have thousands."""
 
 _is_forward_key = re.compile(r".+ \S+:[0-9]+").fullmatch
+"""Matches the session key of a forward proxy, which has the form `CLIENT HOST:PORT`."""
 
 
-def is_name(given: str) -> bool:
-    """Return whether `given` is neither an address nor `POOL/NAME`."""
-    return ":" not in given and "/" not in given
+def is_name(identifier: str) -> bool:
+    """Return whether `identifier` is neither an address nor `POOL/NAME`."""
+    return ":" not in identifier and "/" not in identifier
 
 
-def the_pool(client: AdminClient, named: str | None, *, backend: str | None = None) -> str:
-    """Return the `named` pool, or else the only pool, or the only one that has `backend`."""
-    if named is not None:
-        return named
+def the_pool(client: AdminClient, pool_option: str | None, *, backend: str | None = None) -> str:
+    """Return the pool that a command means, or raise `CommandUsageError` if that is unclear.
+
+    That is the value of `--pool` if it is given, or else the node's only pool, or else the only
+    pool that has `backend`.
+    """
+    if pool_option is not None:
+        return pool_option
+
     pools = {pool.name: {each.name for each in pool.backends} for pool in ask_pools(client)}
     if len(pools) == 1:
         return next(iter(pools))
-    having = [name for name, backends in pools.items() if backend in backends]
-    if len(having) == 1:
-        return having[0]
-    if backend is not None and not having:
-        known = "; ".join(f"{name}: {', '.join(sorted(each))}" for name, each in pools.items())
-        raise CommandUsageError(
-            f"no pool has a backend {backend}; the node has {known[:KNOWN_MAX] or 'none'}"
+    pools_with_backend = [name for name, backends in pools.items() if backend in backends]
+    if len(pools_with_backend) == 1:
+        return pools_with_backend[0]
+
+    if backend is not None and not pools_with_backend:
+        listing = "; ".join(
+            f"{name}: {', '.join(sorted(backends))}" for name, backends in pools.items()
         )
-    where = f"{backend} is in several" if having else "the node has"
+        raise CommandUsageError(
+            f"no pool has a backend {backend}; the node has {listing[:KNOWN_MAX] or 'none'}"
+        )
+    lead_in = f"{backend} is in several" if pools_with_backend else "the node has"
     raise CommandUsageError(
-        f"name the pool with --pool; {where}: {', '.join(having or pools) or 'none'}"
+        f"name the pool with --pool; {lead_in}: {', '.join(pools_with_backend or pools) or 'none'}"
     )
 
 
 def the_pool_for(client: AdminClient, url: str) -> str:
     """Return the pool to which the node routes a request for `url`."""
     routes = ask_routes(client, url)
-    names = list(dict.fromkeys(each.pool for each in routes if each.protocol != "forward"))
-    if routes and not names:
+    pool_names = list(dict.fromkeys(route.pool for route in routes if route.protocol != "forward"))
+    if routes and not pool_names:  # Only forward proxies accept the URL.
         return FORWARD
-    if len(names) == 1 and names[0] is not None:
-        return names[0]
-    found = ", ".join(f"{_pools_of(route)} at {route.listener}" for route in routes)
-    raise CommandUsageError(f"name the pool with --pool; for {url} the node has: {found or 'none'}")
+    if len(pool_names) == 1 and pool_names[0] is not None:
+        return pool_names[0]
+    listing = ", ".join(f"{_pools_of(route)} at {route.listener}" for route in routes)
+    raise CommandUsageError(
+        f"name the pool with --pool; for {url} the node has: {listing or 'none'}"
+    )
 
 
 def is_split(client: AdminClient, url: str) -> bool:
-    """Return whether the pool of a request for `url` depends on its session."""
+    """Return whether a route for `url` splits sessions between pools, as for a canary."""
     return any(route.split for route in ask_routes(client, url))
 
 
 def _pools_of(route: RouteView) -> str:
+    """Return the pool of a route, or the pools of its split, for an error message."""
     pools = route.split.pools if route.split else ()
     return " or ".join(pool.name for pool in pools) or route.pool or "none"
 
 
-def the_backend(client: AdminClient, pool: str | None, given: str) -> tuple[str, str]:
+def the_backend(client: AdminClient, pool: str | None, identifier: str) -> tuple[str, str]:
     """Return the pool and the name of a backend, given its name, `POOL/NAME` or its address."""
-    if is_name(given):
-        return the_pool(client, pool, backend=given), given
+    if is_name(identifier):
+        return the_pool(client, pool, backend=identifier), identifier
+
     backends = [
-        (each.name, backend)
-        for each in ask_pools(client)
-        if pool in (None, each.name)
-        for backend in each.backends
+        (pool_view.name, backend)
+        for pool_view in ask_pools(client)
+        if pool in (None, pool_view.name)
+        for backend in pool_view.backends
     ]
-    found = [
-        (name, backend.name)
-        for name, backend in backends
-        if given in (f"{name}/{backend.name}", backend.address)
+    matches = [
+        (pool_name, backend.name)
+        for pool_name, backend in backends
+        if identifier in (f"{pool_name}/{backend.name}", backend.address)
     ]
-    if len(found) > 1:
-        names = ", ".join(f"{name}/{backend}" for name, backend in found)
-        raise CommandUsageError(f"several backends are at {given}; name one of them: {names}")
-    return found[0] if found else (the_pool(client, pool, backend=given), given)
+    if len(matches) > 1:
+        names = ", ".join(f"{pool_name}/{backend}" for pool_name, backend in matches)
+        raise CommandUsageError(f"several backends are at {identifier}; name one of them: {names}")
+    return matches[0] if matches else (the_pool(client, pool, backend=identifier), identifier)
 
 
 def the_backends(
-    client: AdminClient, pool: str | None, given: Sequence[str]
+    client: AdminClient, pool: str | None, identifiers: Sequence[str]
 ) -> list[tuple[str, str]]:
-    """Resolve and deduplicate backends. Check all first, so that a typo changes none of them."""
-    found = list(dict.fromkeys(the_backend(client, pool, each) for each in given))
-    if len(found) > 1:
-        for in_pool, name in found:  # The node refuses this for a backend that it does not have.
-            client.ask("/v1/pins", pool=in_pool, backend=name, limit="1")
-    return found
+    """Return the pool and the name of each backend, without duplicates.
+
+    Several backends are all checked first, so that a typo in one of them changes none.
+    """
+    backends = list(
+        dict.fromkeys(the_backend(client, pool, identifier) for identifier in identifiers)
+    )
+    if len(backends) > 1:
+        # The result is not needed: the node refuses this query for a backend that it lacks.
+        for pool_name, name in backends:
+            client.ask("/v1/pins", pool=pool_name, backend=name, limit="1")
+    return backends
 
 
-def the_member(client: AdminClient, given: str) -> str:
+def the_member(client: AdminClient, identifier: str) -> str:
     """Return the name of a member, given its name or its address."""
-    if is_name(given):
-        return given
-    names = [each.name for each in ask_members(client) if each.address == given]
+    if is_name(identifier):
+        return identifier
+    names = [member.name for member in ask_members(client) if member.address == identifier]
     if len(names) > 1:
         raise CommandUsageError(
-            f"several members have had the address {given}; name one of them: {', '.join(names)}"
+            f"several members have had the address {identifier}; name one of them:"
+            f" {', '.join(names)}"
         )
-    return names[0] if names else given
+    return names[0] if names else identifier
 
 
-def the_pool_of_key(client: AdminClient, named: str | None, key: str) -> str:
-    """Return the `named` pool, or else the only pool, or the only one in which `key` has a pin."""
-    if named is not None:
-        return named
-    pools = [each.name for each in ask_pools(client)]
-    if not pools or (_is_forward_key(key) and not any(_pin_in(client, p, key) for p in pools)):
+def the_pool_of_key(client: AdminClient, pool_option: str | None, key: str) -> str:
+    """Return the pool that a command about the session `key` means.
+
+    That is the value of `--pool` if it is given, or else the node's only pool, or else the only
+    pool in which `key` has a pin (a stick-table entry).
+    """
+    if pool_option is not None:
+        return pool_option
+
+    pools = [pool.name for pool in ask_pools(client)]
+    # An ordinary key may look like that of a forward proxy, so a pin in a real pool comes first.
+    if not pools or (
+        _is_forward_key(key) and not any(_pin_in(client, pool, key) for pool in pools)
+    ):
         return FORWARD
     if len(pools) == 1:
         return the_pool(client, None)
+
     pins = filter(None, (_pin_in(client, pool, key) for pool in pools))
-    having = list(dict.fromkeys(pin.pool for pin in pins))
-    if len(having) > 1:
+    pools_with_pin = list(dict.fromkeys(pin.pool for pin in pins))
+    if len(pools_with_pin) > 1:
         raise CommandUsageError(
-            f"name the pool with --pool; the key has a pin in several: {', '.join(having)}"
+            f"name the pool with --pool; the key has a pin in several: {', '.join(pools_with_pin)}"
         )
-    if not having:
+    if not pools_with_pin:
         raise NodeRefusedError("the key has no pin in any pool on this node", code="no_pin")
-    return having[0]
+    return pools_with_pin[0]
 
 
 def _pin_in(client: AdminClient, pool: str, key: str) -> Explanation | None:
+    """Return the node's explanation of the pin of `key` in `pool`; None if there is no pin."""
     try:
         return decode(Explanation, client.ask("/v1/explain", pool=pool, key=key))
     except NodeRefusedError as refusal:

@@ -1,4 +1,8 @@
-"""Says what a test of a site misses because this machine does not take the clients' path."""
+"""Warns where a test of a site takes a shortcut that real clients cannot take.
+
+A command that tests a site from this machine may find its name in /etc/hosts, or may connect to one
+of the machine's own addresses. Then DNS, or the network and the firewall, remain untested.
+"""
 
 from collections.abc import Collection, Iterable, Iterator
 
@@ -14,9 +18,9 @@ def names_without_dns(names: Iterable[str]) -> Iterator[str]:
 
 
 def reached_locally(hosts: Collection[str]) -> Iterator[str]:
-    """Yield a warning for each of these IP addresses that this machine has now, except loopback."""
-    own = {str(ip) for ip in local_ips() if not ip.is_loopback}
-    for host in sorted(own.intersection(hosts)):
+    """Yield a warning for each of `hosts` that is a non-loopback IP address of this machine."""
+    own_addresses = {str(ip) for ip in local_ips() if not ip.is_loopback}
+    for host in sorted(own_addresses.intersection(hosts)):
         yield (
             f"this machine reached its own address {host} locally, so the network and the firewall"
             " in front of it were not tested; repeat this from another machine"

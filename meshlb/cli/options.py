@@ -26,13 +26,14 @@ DEFAULT_ADMIN: Final = f"http://{own_socket.USUAL}"
 R = TypeVar("R")
 
 
-def secret_argument(ctx: object, param: object, given: str | None) -> str | None:
+def secret_argument(ctx: object, param: object, value: str | None) -> str | None:
     """Return an argument that may be secret, reading it from stdin if it is `-`.
 
-    Stdin is safer, because all local users can read a process's arguments. Any bytes are accepted.
+    This is a callback for click. Stdin is safer, because all local users can read a process's
+    arguments. Bytes that are not UTF-8 are accepted too.
     """
-    if given != "-":
-        return given
+    if value != "-":
+        return value
     return sys.stdin.buffer.readline().decode(errors="surrogateescape").rstrip("\r\n")
 
 
@@ -42,7 +43,7 @@ class NumberRange(click.FloatRange):
     name = "number"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the number."""
+        """Return `value` as a number, or fail with a usage error."""
         number = super().convert(value, param, ctx)
         if math.isnan(number):
             self.fail("expected a number, not nan", param, ctx)
@@ -55,7 +56,7 @@ class SecondsRange(NumberRange):
     name = "seconds"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the seconds."""
+        """Return `value` in seconds, or fail with a usage error."""
         try:
             seconds = float(value)
         except ValueError:
@@ -74,19 +75,19 @@ pool_option = click.option(
 
 
 def duration_option(*names: str, meaning: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
-    """Add an option that is a duration as in the configuration; the command gets its seconds."""
+    """Add an option for a duration such as `5m`, which the command receives in seconds."""
 
-    def seconds(ctx: click.Context, param: click.Parameter, given: str | None) -> float | None:
-        if given is None:
+    def to_seconds(ctx: click.Context, param: click.Parameter, text: str | None) -> float | None:
+        if text is None:
             return None
         from meshlb.config.values.kinds import parse_duration  # Slow, and few commands need it.
 
         try:
-            return parse_duration(given)
+            return parse_duration(text)
         except ValueError as error:
             raise click.BadParameter(str(error)) from None
 
-    return click.option(*names, metavar="DURATION", callback=seconds, help=meaning)
+    return click.option(*names, metavar="DURATION", callback=to_seconds, help=meaning)
 
 
 def admin_options(function: Callable[..., R]) -> Callable[..., R]:
@@ -100,12 +101,16 @@ def admins_options(function: Callable[..., R]) -> Callable[..., R]:
 
 
 def token_in(file: Path) -> str:
-    """Read the token from a file, the same way as the node does."""
+    """Read the admin token from a file, the same way as the node does."""
     context = click.get_current_context()
-    is_typed = context.get_parameter_source("token_file") is ParameterSource.COMMANDLINE
+    # A path from the local node's environment file was chosen by whoever can write to that file.
+    # `open_to_read` then checks that they may read the token too.
+    is_from_command_line = context.get_parameter_source("token_file") is ParameterSource.COMMANDLINE
     try:
-        with open_to_read(file, named_in=None if is_typed else context.meta.get(NAMED_IN)) as read:
-            token = text_of(file, read.read()).strip()
+        with open_to_read(
+            file, named_in=None if is_from_command_line else context.meta.get(NAMED_IN)
+        ) as opened:
+            token = text_of(file, opened.read()).strip()
     except OSError as error:
         raise CommandUsageError(f"{file}: {error.strerror or error}") from None
     except ValueError as error:
@@ -118,36 +123,42 @@ def token_in(file: Path) -> str:
 def with_own_certificate(tls: ClientTls) -> ClientTls:
     """Add the client certificate that the local node's environment file names, if none is given.
 
-    `systemctl reload` and the upgrade of a package have no other way to get one.
+    `systemctl reload` and the upgrade of a package have no other way to get a certificate.
     """
-    file = click.get_current_context().meta.get(NAMED_IN)
-    if file is None or tls.cert or tls.key or not (named := stated(str(file), CERT_AND_KEY)):
+    environment_file = click.get_current_context().meta.get(NAMED_IN)
+    if environment_file is None or tls.cert or tls.key:
         return tls
-    from meshlb.config.kept_files import kept_path  # Slow.
+    variables = stated(str(environment_file), CERT_AND_KEY)
+    if not variables:
+        return tls
+    from meshlb.config.kept_files import kept_path  # Slow to import.
 
     def read(path: str) -> Path:
+        """Read a file with the checks of `open_to_read`; the result carries its content."""
         try:
-            with open_to_read(Path(path), named_in=file) as opened:
+            with open_to_read(Path(path), named_in=environment_file) as opened:
                 return kept_path(path, opened.read())
         except OSError as error:
             raise CommandUsageError(f"{path}: {error.strerror or error}") from None
 
-    cert, key = (read(named[name]) if named.get(name) else None for name in CERT_AND_KEY)
+    cert, key = (read(variables[name]) if variables.get(name) else None for name in CERT_AND_KEY)
     return tls._replace(cert=cert, key=key)
 
 
-def _tls_option(name: str, meaning: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
+def _tls_option(name: str, help_text: str) -> Callable[[Callable[..., R]], Callable[..., R]]:
     return click.option(
         f"--admin-{name}",
         metavar="PATH",
         envvar=f"MESHLB_ADMIN_{name.upper()}",
         show_envvar=True,
         type=click.Path(readable=False, path_type=Path),
-        help=meaning,
+        help=help_text,
     )
 
 
 def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Callable[..., R]:
+    """Wrap a command, so that it gets `client` or `clients` in place of the raw options."""
+
     @click.option(
         "--admin",
         metavar="URL",
@@ -178,22 +189,26 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
         tls = with_own_certificate(tls)
         if tls.key and not tls.cert:
             raise CommandUsageError("--admin-key needs --admin-cert")
-        client = functools.partial(
+
+        new_client = functools.partial(
             AdminClient, token=token, tls=tls, for_programs=kwargs["as_json"]
         )
         if are_several:
-            kwargs["clients"] = [client(url) for url in admin]
+            kwargs["clients"] = [new_client(url) for url in admin]
         else:
-            kwargs["client"] = client(admin)
+            kwargs["client"] = new_client(admin)
+
         try:
-            outcome = function(*args, **kwargs)
-            # A command that waits has newer information, and returns its own exit code.
-            if outcome is None and not are_several and kwargs["client"].is_change_incomplete:
+            result = function(*args, **kwargs)
+            # A command that waits for its change has newer information than the client, and
+            # returns an exit code of its own instead of None.
+            if result is None and not are_several and kwargs["client"].is_change_incomplete:
                 raise IncompleteChangeError(
                     "the change is stored, but not in force everywhere yet; see `meshlb status`"
                 )
-            return outcome
+            return result
         except NodeUnreachableError as error:
+            # The advice is about this machine's node, so omit it if the user has named another one.
             source = click.get_current_context().get_parameter_source("admin")
             if source is not ParameterSource.DEFAULT and admin != stated().get("MESHLB_ADMIN"):
                 raise
@@ -205,7 +220,7 @@ def _with_admin_options(function: Callable[..., R], *, are_several: bool) -> Cal
 
 
 def _absent_address(admin: object) -> str:
-    """Return advice if this machine lacks the address of its own node's admin API."""
+    """Return advice if this machine lacks the address of its own node's admin API, else ""."""
     from meshlb.model import Address
     from meshlb.net.sockets.tcp import can_bind, is_ip
 

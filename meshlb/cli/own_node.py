@@ -17,17 +17,26 @@ PLACES: Final = ("MESHLB_ADMIN", "MESHLB_TOKEN_FILE")
 CA: Final = "MESHLB_ADMIN_CA"
 
 CERT_AND_KEY: Final = ("MESHLB_ADMIN_CERT", "MESHLB_ADMIN_KEY")
-"""These are not exported: paths in the environment are trusted as the user's own choice."""
+"""The variables that name a client certificate and its key.
+
+`find_own_node` does not export them, because a path in the environment is trusted as the user's own
+choice.
+"""
 
 NAMED_IN: Final = "meshlb.named_in"
-"""The key in click's `meta` for the file that named the token's path; see `find_own_node`."""
+"""The key under which click's `Context.meta` holds the result of `find_own_node`.
+
+Commands need it to check that those who can write the environment file may also read the files that
+it names, such as the token.
+"""
 
 
 def find_own_node(file: str = FILE) -> Path | None:
-    """Set the variables for reaching the local node, unless one of them is set already.
+    """Export the variables in the local node's environment file, such as `MESHLB_ADMIN`.
 
     Returns:
-        The file, if the variables come from there.
+        The path of that file; None if the user's environment already names an admin address or a
+        token file, in which case nothing is exported.
     """
     if any(name in os.environ for name in PLACES):
         return None
@@ -37,10 +46,10 @@ def find_own_node(file: str = FILE) -> Path | None:
 
 
 def stated(file: str = FILE, names: tuple[str, ...] = (*PLACES, CA)) -> dict[str, str]:
-    """Return the variables in `file` that say how to reach the local node."""
+    """Return the value of each of the variables `names` that the environment file sets."""
     try:
         with open_to_read(Path(file)) as lines:
-            named = [line.decode(errors="replace").strip().partition("=") for line in lines]
+            assignments = [line.decode(errors="replace").strip().partition("=") for line in lines]
     except OSError:
         return {}  # The file is missing, or this user may not read it.
-    return {name: value.strip("\"'") for name, _, value in named if name in names}
+    return {name: value.strip("\"'") for name, _, value in assignments if name in names}

@@ -1,4 +1,7 @@
-"""Lines, durations and times as commands print them, without rich, which is slow to import."""
+"""Prints lines, and formats durations and times, for commands with simple output.
+
+It avoids the library `rich`, which is slow to import, unless a line is long or not ASCII.
+"""
 
 import shutil
 from collections.abc import Mapping
@@ -21,17 +24,20 @@ def line(text: str) -> None:
 
 def duration(seconds: float) -> str:
     """Format a duration by its two largest units: `1 h 30 min`."""
-    rest = round(seconds)
+    remaining_s = round(seconds)
     parts = []
-    for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
-        count, rest = divmod(rest, size)
+    for unit, unit_s in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
+        count, remaining_s = divmod(remaining_s, unit_s)
         if count:
             parts.append(f"{count} {unit}")
     return " ".join(parts[:2]) or "0 s"
 
 
 def unacknowledged(receipt: Mapping[str, Any]) -> str:
-    """Return the end of a line about a change: the members that have not confirmed it, if any."""
+    """Return the suffix for a line about a change, which names the members yet to confirm it.
+
+    `receipt` is the node's response to the change. The suffix is empty if all have confirmed.
+    """
     names = ", ".join(receipt.get("waiting_for", ()))
     return f"; not acknowledged yet by {names}" if names else ""
 

@@ -1,6 +1,7 @@
-"""`meshlb proxy`: a sticky proxy in front of one's own servers, without a file.
+"""`meshlb proxy`: a sticky proxy in front of the user's own servers, with no configuration file.
 
-It runs an ordinary node, with its configuration in memory and its pins in a temporary directory.
+It runs an ordinary node, with its configuration in memory and its stick table in a temporary
+directory.
 """
 
 import contextlib
@@ -36,7 +37,7 @@ SCHEMES: Final = {"http": "http", "ws": "http", "https": "https", "wss": "https"
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 
 THIS_MACHINE: Final = ("0.0.0.0", "::", "*")
-"""What servers print as their address when they listen at all of them."""
+"""The hosts that servers print when they listen on all addresses; they stand for localhost."""
 
 RUN_TABLES: Final = """\
 [node]
@@ -46,6 +47,7 @@ shutdown_timeout = "2s"
 bind = "127.0.0.1:{admin}"
 
 """
+"""The TOML tables that the running proxy has in addition to those of `--print-config`."""
 
 FILE_HEADER: Final = """\
 # A sticky proxy, written by `meshlb proxy`. `meshlb run FILE` runs it, and `meshlb check FILE`
@@ -63,7 +65,7 @@ class OriginServer:
     address: str
     """The address in the form that the configuration takes."""
     host: str
-    """Empty for a Unix socket."""
+    """The host name or IP address; empty for a Unix socket."""
     port: int
 
     @property
@@ -89,11 +91,11 @@ class ListenAddress:
 
     @property
     def url(self) -> str:
-        """What to open in a browser on this machine."""
+        """The URL to open in a browser on this machine."""
         address = ipaddress.ip_address(self.host)
-        here = address.is_loopback or address.is_unspecified
+        is_localhost = address.is_loopback or address.is_unspecified
         port = "" if self.port == DEFAULT_PORTS["http"] else f":{self.port}"
-        return f"http://{'localhost' if here else in_brackets(self.host)}{port}/"
+        return f"http://{'localhost' if is_localhost else in_brackets(self.host)}{port}/"
 
 
 @click.command()
@@ -123,83 +125,98 @@ def proxy(servers: Sequence[str], listen: str | None, *, rooms: bool, print_conf
     from meshlb.demo.ports import Ports
     from meshlb.errors import ListenError
 
-    origins = [_read_server(each) for each in servers]
+    origins = [_read_server(server) for server in servers]
     _check_together(origins)
     host, port = _read_listen(listen)
-    own_ports = {each.port for each in origins if each.is_here and each.port}
-    if port in own_ports:
+    # The proxy has to avoid these ports even if they are free, as a server may be started later.
+    local_server_ports = {origin.port for origin in origins if origin.is_here and origin.port}
+    if port in local_server_ports:
         raise CommandUsageError(f"{port} is the port of a server: choose another one for the proxy")
+
     with Ports() as ports:
         try:
-            listen_at = ListenAddress(host, port or ports.allocate(PORT, avoided=own_ports))
+            listen_at = ListenAddress(
+                host, port or ports.allocate(PORT, avoided=local_server_ports)
+            )
             if print_config:
-                rule = ROOM_RULE if rooms else COOKIE_RULE
-                click.echo(FILE_HEADER + _tables(listen_at, origins, rule), nl=False)
+                sticky_rule = ROOM_RULE if rooms else COOKIE_RULE
+                click.echo(FILE_HEADER + _tables(listen_at, origins, sticky_rule), nl=False)
                 return
-            admin = ports.allocate(ADMIN_PORT, avoided={*own_ports, listen_at.port})
+            admin_port = ports.allocate(ADMIN_PORT, avoided={*local_server_ports, listen_at.port})
         except ListenError as error:
             raise NodeRefusedError(str(error)) from None
-        _serve(listen_at, admin, origins, servers, rooms=rooms)
+        _serve(listen_at, admin_port, origins, servers, rooms=rooms)
 
 
 def _serve(
     listen_at: ListenAddress,
-    admin: int,
+    admin_port: int,
     origins: Sequence[OriginServer],
-    typed: Sequence[str],
+    server_arguments: Sequence[str],
     *,
     rooms: bool,
 ) -> None:
-    """Run the node until it is told to stop."""
+    """Run the node until it is stopped.
+
+    `server_arguments` are the SERVER arguments as the user typed them. With `rooms`, all clients of
+    a URL path share one server; otherwise each client sticks to its server by a cookie.
+    """
     from meshlb.cli.run import run_node
     from meshlb.config.file import ConfigFile
     from meshlb.files.memory_files import memory_file, path_of
     from meshlb.logs import log_output
 
-    # Browsers send a cookie to all ports of a host, and several proxies may run on this machine.
-    rule = ROOM_RULE if rooms else f'{{ by = "cookie", name = "MESHLB-{listen_at.port}" }}'
-    text = RUN_TABLES.format(admin=admin) + _tables(listen_at, origins, rule)
+    # Browsers send a cookie to all ports of a host, and several proxies may run on this machine. So
+    # the cookie's name has the port in it.
+    sticky_rule = ROOM_RULE if rooms else f'{{ by = "cookie", name = "MESHLB-{listen_at.port}" }}'
+    config_text = RUN_TABLES.format(admin=admin_port) + _tables(listen_at, origins, sticky_rule)
+
     descriptor = memory_file()
-    os.write(descriptor, text.encode())
+    os.write(descriptor, config_text.encode())
     file = ConfigFile(path_of(descriptor))
     settings = file.load()
     file.mark_applied()
     _check_port(listen_at)
-    survives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # nohup(1) has set that.
 
-    def ready(parts: "AdminParts") -> None:
+    ignores_sighup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN  # As under nohup(1).
+
+    def on_ready(parts: "AdminParts") -> None:
         # SIGHUP normally reloads. This node has no file, so it stops when its terminal closes.
         signal.signal(
             signal.SIGHUP,
-            signal.SIG_IGN if survives_terminal else lambda *_: signal.raise_signal(signal.SIGTERM),
+            signal.SIG_IGN if ignores_sighup else lambda *_: signal.raise_signal(signal.SIGTERM),
         )
-        with contextlib.suppress(OSError):  # Nobody reads it any more.
-            lines = _introduction(parts.monitor, listen_at, admin, origins, typed, rooms=rooms)
+        with contextlib.suppress(OSError):  # The reader of stdout may be gone.
+            lines = _introduction(
+                parts.monitor, listen_at, admin_port, origins, server_arguments, rooms=rooms
+            )
             click.echo("\n".join(lines))
         log_output.configure(level="info", form="text")
 
     log_output.unblock()
+    # Log only errors during the start; the level is changed after the welcome text.
     log_output.configure(level="error", form="text")
-    run_node(settings, file, ready)
+    run_node(settings, file, on_ready)
 
 
 def _introduction(
     monitor: "Monitor",
     listen_at: ListenAddress,
-    admin: int,
+    admin_port: int,
     origins: Sequence[OriginServer],
-    typed: Sequence[str],
+    server_arguments: Sequence[str],
     *,
     rooms: bool,
 ) -> Iterator[str]:
-    """Yield the lines that a user reads first."""
+    """Yield the text that is printed once the proxy is ready: its servers, and what to try."""
     from meshlb.demo.own_command import own_command
 
     effect = "All clients of a path meet at one server" if rooms else "Each client keeps its server"
     yield f"{listen_at.url} is ready. {effect}:"
     yield ""
+
     (pool,) = monitor.pools.all()
-    width = max(len(each.address) for each in origins)
+    width = max(len(origin.address) for origin in origins)
     for backend, server in zip(pool.backends, origins, strict=True):
         state = "up"
         if backend.state != "up":
@@ -207,116 +224,136 @@ def _introduction(
             state = f"not up yet ({reason}); it gets clients as soon as it is"
         yield f"  {backend.name}  {server.address:<{width}}  {state}"
     yield ""
+
     yield "Try this:"
     command = own_command()
-    url = f"http://127.0.0.1:{admin}"
+    admin_url = f"http://127.0.0.1:{admin_port}"
     steps = [
         ("open it", listen_at.url),
-        ("see the dashboard", f"{url}/"),
-        ("drain a server", f"{command} drain --admin {url} {pool.backends[0].name}"),
+        ("see the dashboard", f"{admin_url}/"),
+        ("drain a server", f"{command} drain --admin {admin_url} {pool.backends[0].name}"),
     ]
-    again = shlex.join([*typed, *["--rooms"] * rooms, f"--listen={listen_at}", "--print-config"])
-    steps.append(("keep it as a file", f"{command} proxy {again} > meshlb.toml"))
+    rooms_flag = ["--rooms"] if rooms else []
+    print_config_arguments = shlex.join(
+        [*server_arguments, *rooms_flag, f"--listen={listen_at}", "--print-config"]
+    )
+    steps.append(("keep it as a file", f"{command} proxy {print_config_arguments} > meshlb.toml"))
     steps.append(("and run that", f"{command} run meshlb.toml"))
-    for what, how in steps:
-        yield f"  {what:<19}{how}"
+    for description, command_or_url in steps:
+        yield f"  {description:<19}{command_or_url}"
     yield ""
     yield "Ctrl-C stops it."
 
 
-def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], rule: str) -> str:
-    """Return the configuration of the listener and of the pool."""
-    listener = []
-    pool = ['health = { interval = "1s", rise = 1 }']
-    if rule == ROOM_RULE:
-        pool.append('balance = "rendezvous"')
+def _tables(listen_at: ListenAddress, origins: Sequence[OriginServer], sticky_rule: str) -> str:
+    """Return the TOML of the listener and of the pool; `sticky_rule` is the pool's sticky rule."""
+    listener_lines = []
+    pool_lines = ['health = { interval = "1s", rise = 1 }']
+    if sticky_rule == ROOM_RULE:
+        # A consistent hash finds the same server for a path again after its pin has expired.
+        pool_lines.append('balance = "rendezvous"')
     if origins[0].scheme == "https":
-        # Certificates for this machine are self-signed, and loopback cannot be intercepted.
-        is_here = all(each.is_here for each in origins)
-        pool.append("tls = { verify = false }" if is_here else "tls = {}")
-        hosts = {each.host for each in origins}
-        if not is_here and len(hosts) == 1:
+        # Local servers have self-signed certificates, and loopback cannot be intercepted.
+        are_all_local = all(origin.is_here for origin in origins)
+        pool_lines.append("tls = { verify = false }" if are_all_local else "tls = {}")
+        hosts = {origin.host for origin in origins}
+        # If all servers are on one remote host, send them that name instead of the proxy's.
+        if not are_all_local and len(hosts) == 1:
             (host,) = hosts
-            listener.append(f'headers = {{ set_request = {{ Host = "{in_brackets(host)}" }} }}')
-    addresses = [each.address for each in origins]
+            listener_lines.append(
+                f'headers = {{ set_request = {{ Host = "{in_brackets(host)}" }} }}'
+            )
+    addresses = [origin.address for origin in origins]
     return listener_and_pool(
-        str(listen_at), addresses, rule=rule, listener_lines=listener, pool_lines=pool
+        str(listen_at),
+        addresses,
+        rule=sticky_rule,
+        listener_lines=listener_lines,
+        pool_lines=pool_lines,
     )
 
 
-def _read_server(typed: str) -> OriginServer:
+def _read_server(argument: str) -> OriginServer:
     """Parse a SERVER argument, or raise a `CommandUsageError` that says what is expected."""
-    if typed.startswith("unix:"):
-        return OriginServer(typed, "http", _checked(typed, typed), "", 0)
+    if argument.startswith("unix:"):
+        return OriginServer(argument, "http", _checked(argument, argument), "", 0)
+
     expected = "expected a port, HOST:PORT or a URL such as http://localhost:3000"
-    text = f"localhost:{typed.removeprefix(':')}" if typed.removeprefix(":").isdigit() else typed
+    is_bare_port = argument.removeprefix(":").isdigit()  # Such as `3000` or `:3000`.
+    text = f"localhost:{argument.removeprefix(':')}" if is_bare_port else argument
     try:
         url = urlsplit(text if "://" in text else f"http://{text}")
         host = in_ascii(url.hostname or "")
         port = url.port
     except ValueError:
-        raise CommandUsageError(f"{typed}: {expected}") from None
+        raise CommandUsageError(f"{argument}: {expected}") from None
+
     scheme = SCHEMES.get(url.scheme)
     if scheme is None:
-        raise CommandUsageError(f"{typed}: {expected}; the proxy supports only http and https")
+        raise CommandUsageError(f"{argument}: {expected}; the proxy supports only http and https")
     if url.username is not None:
-        raise CommandUsageError(f"{typed}: {expected}, without a user name")
+        raise CommandUsageError(f"{argument}: {expected}, without a user name")
     if url.path not in ("", "/") or url.query or url.fragment:
         raise CommandUsageError(
-            f"{typed}: {expected}, without a path: the proxy passes paths on unchanged"
+            f"{argument}: {expected}, without a path: the proxy passes paths on unchanged"
         )
+
     if host in THIS_MACHINE:
         host = "localhost"
     port = DEFAULT_PORTS[scheme] if port is None else port
-    address = _checked(typed, f"{in_brackets(host)}:{port}")
-    return OriginServer(typed, scheme, address, host, port)
+    address = _checked(argument, f"{in_brackets(host)}:{port}")
+    return OriginServer(argument, scheme, address, host, port)
 
 
-def _checked(typed: str, address: str) -> str:
+def _checked(argument: str, address: str) -> str:
     """Return `address` if it is valid for a backend; otherwise raise `CommandUsageError`."""
     from meshlb.config import Settings, paths
 
-    kind: Any = paths.at(Settings, ("pool", "app", "backend", 0, "address"))
+    # Use the schema's parser of a backend's address. The pool's name and the index are arbitrary.
+    value_kind: Any = paths.at(Settings, ("pool", "app", "backend", 0, "address"))
     try:
-        kind.read(address, Path())
+        value_kind.read(address, Path())
     except ValueError:
-        raise CommandUsageError(f"{typed}: expected {kind.allowed}") from None
+        raise CommandUsageError(f"{argument}: expected {value_kind.allowed}") from None
     return address
 
 
 def _check_together(origins: Sequence[OriginServer]) -> None:
     """Raise `CommandUsageError` if a server is named twice, or only some servers use TLS."""
-    addresses = [each.address for each in origins]
-    for each in origins:
-        if addresses.count(each.address) > 1:
-            raise CommandUsageError(f"{each.address} is named twice; name each server once")
-    if len({each.scheme for each in origins}) > 1:
+    addresses = [origin.address for origin in origins]
+    for origin in origins:
+        if addresses.count(origin.address) > 1:
+            raise CommandUsageError(f"{origin.address} is named twice; name each server once")
+    if len({origin.scheme for origin in origins}) > 1:
         raise CommandUsageError(
             "some servers use https and some http; all must use the same scheme"
         )
 
 
-def _read_listen(typed: str | None) -> tuple[str, int]:
+def _read_listen(value: str | None) -> tuple[str, int]:
     """Return the host and the port in `--listen`; port 0 stands for the first free one.
 
     Raises `CommandUsageError` if the value is malformed.
     """
-    if typed is None:
+    if value is None:
         return "127.0.0.1", 0
-    text = typed.removeprefix("http://").removesuffix("/")
+
+    text = value.removeprefix("http://").removesuffix("/")
     host, colon, port = text.rpartition(":")
-    if text.endswith("]") or (not colon and not text.isdigit()):
+    is_host_only = text.endswith("]") or (not colon and not text.isdigit())
+    if is_host_only:
         host = text
         port = "0"
     host = host.strip("[]")
     host = {"": "127.0.0.1", "localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)
+
     try:
         address = ipaddress.ip_address(host)
         if not 0 <= int(port) <= 65_535:
             raise ValueError
     except ValueError:
         raise CommandUsageError(
-            f"--listen {typed}: expected a port, or an IP address of this machine and a port, such"
+            f"--listen {value}: expected a port, or an IP address of this machine and a port, such"
             " as 0.0.0.0:8080 to accept clients from other machines too"
         ) from None
     return str(address), int(port)

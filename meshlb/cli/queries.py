@@ -1,4 +1,4 @@
-"""The requests that many commands send to a node, with their answers as views."""
+"""Common requests to a node's admin API, which return the typed records of `meshlb.views`."""
 
 from meshlb.cli.client import AdminClient
 from meshlb.monitoring.decoded_views import decode, decode_each
@@ -16,7 +16,7 @@ def ask_members(client: AdminClient) -> list[MemberView]:
 
 
 def ask_member_details(client: AdminClient) -> list[MemberView]:
-    """Return the members with their own reports, for which the node may wait a second."""
+    """Return the members with what each reports of itself; the node may wait a second for that."""
     return decode_each(MemberView, client.ask("/v1/members", details="true")["members"])
 
 

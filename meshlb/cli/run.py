@@ -53,15 +53,17 @@ def run(config: Path, log_level: str, log_format: str) -> None:
 
     log = structlog.get_logger()
     file = ConfigFile(config)
-    file.recover()
+    file.recover()  # Complete a change of the files that was interrupted.
     try:
         settings = file.load()
         file.mark_applied()
     except ConfigError as error:
         from meshlb.node.upgrade.upgrading import report_failed_start
 
-        report_failed_start(error.faults)  # In an upgrade, the old process keeps running.
+        # If this is a hot upgrade, tell the old process, which then keeps running.
+        report_failed_start(error.faults)
         report(config, error)
+
     log_output.unblock()
     log_output.configure(level=log_level, form=log_format)
     for warning in advice.exposed_secrets(settings, config):
@@ -77,7 +79,7 @@ def run(config: Path, log_level: str, log_format: str) -> None:
 def run_node(
     settings: "Settings", file: "ConfigFile", ready: "Callable[[AdminParts], None] | None" = None
 ) -> None:
-    """Run a node in this process until it has left; `ready` is called once it serves.
+    """Run a node in this process until it stops; call `ready` once it serves clients.
 
     Raises:
         NodeRefusedError: the node could not start, or failed later.
@@ -91,10 +93,10 @@ def run_node(
     except MeshlbError as error:
         raise NodeRefusedError(str(error)) from None
     except BaseExceptionGroup as group:
-        ours, others = group.split(MeshlbError)
-        if ours is None or others is not None:
-            raise
-        raise NodeRefusedError(str(first_of(ours))) from None
+        expected, unexpected = group.split(MeshlbError)
+        if expected is None or unexpected is not None:
+            raise  # An unexpected error is among them, so show the whole traceback.
+        raise NodeRefusedError(str(first_of(expected))) from None
 
 
 @click.command()
@@ -126,17 +128,22 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
         content = read_content(config.absolute())
     except ValueError as error:
         report(config, ConfigError([str(error)]))
+
     path = folder / config.name if folder else config
+    # A `Checkout` collects the names of missing files, which are then not errors.
     checkout = Checkout() if is_checkout else None
     try:
-        also = None if checkout else _obstacles_to_start
-        settings = load(path, content, also=also, checkout=checkout)
+        extra_check = None if checkout else _obstacles_to_start
+        settings = load(path, content, also=extra_check, checkout=checkout)
     except ConfigError as error:
         report(config, error)
+
     if checkout is not None:
         absent = ", ".join(sorted(map(str, checkout.absent)))
-        echo(f"{config}: good" + f"; absent, and not checked: {absent}" * bool(absent))
+        suffix = f"; absent, and not checked: {absent}" if absent else ""
+        echo(f"{config}: good" + suffix)
         return
+
     for warning in (
         *advice.warnings(settings),
         *advice.silent_probes(settings),
@@ -152,7 +159,7 @@ def check(config: Path, folder: Path | None, is_checkout: bool) -> None:
 
 
 def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
-    """Yield (warning, remedy) for each floating address that this machine cannot hold."""
+    """Yield (warning, remedy) for each floating (virtual) IP that this machine cannot hold."""
     if settings.cluster is None or not settings.cluster.addresses:
         return
     from meshlb.net.addresses.interfaces import (
@@ -164,13 +171,14 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
 
     interfaces = Interfaces()
     try:
-        there = interfaces.addresses()
+        local_addresses = interfaces.addresses()
     except OSError:
-        return  # A sandbox hides them.
+        return  # A sandbox hides the machine's addresses.
     finally:
         interfaces.close()
-    places = interfaces_for(settings.cluster.addresses, there)
-    permanent = permanent_among(settings.cluster.addresses, there)
+
+    interface_by_ip = interfaces_for(settings.cluster.addresses, local_addresses)
+    permanent = permanent_among(settings.cluster.addresses, local_addresses)
     for address in settings.cluster.addresses:
         if str(address.ip) in permanent:
             yield (
@@ -178,8 +186,8 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
                 " or primary address of this machine in its network, so it will not float",
                 "remove it from the list",
             )
-        elif str(address.ip) not in places:
-            reason = why_no_interface(address, there)
+        elif str(address.ip) not in interface_by_ip:
+            reason = why_no_interface(address, local_addresses)
             yield (
                 f'cluster.addresses: "{address}": {reason}, so a node on this machine cannot hold'
                 " it",
@@ -188,41 +196,47 @@ def address_warnings(settings: "Settings") -> Iterator[tuple[str, str]]:
 
 
 def _obstacles_to_start(document: "Document", directory: Path) -> Iterator[str]:
-    """Yield the faults that loading the file does not find, but that would stop a start.
+    """Yield the faults that loading the file does not find, but that would stop a node's start.
 
-    Creates no file, because that would belong to the user of this command.
+    This creates no file as a test, because that file would belong to the user of this command.
     """
     from meshlb.config import Settings, paths
     from meshlb.config.certificates.dates import out_of_date, utc_now
 
-    def files(pattern: str) -> Iterator[tuple[str, Path]]:
-        for place, raw in paths.find(document, pattern):
-            with suppress(ValueError):  # The schema reports that.
-                if isinstance(path := paths.at(Settings, place).read(raw, directory), Path):
-                    yield f'{paths.show(place)} = "{path}"', path
+    def file_options(pattern: str) -> Iterator[tuple[str, Path]]:
+        """Yield `option = "path"` for messages, and the path, for each matching file option."""
+        for option_path, raw in paths.find(document, pattern):
+            with suppress(ValueError):  # The schema's check reports a malformed value.
+                if isinstance(path := paths.at(Settings, option_path).read(raw, directory), Path):
+                    yield f'{paths.show(option_path)} = "{path}"', path
 
-    for _, path in files("cluster.tls.cert"):
+    for _, path in file_options("cluster.tls.cert"):
         yield from out_of_date(path, utc_now())
-    made = {path for _, path in files("node.data_dir")}
+
     tables = "listener.*", "redis", "pubsub"
-    for shown, path in (log for table in tables for log in files(f"{table}.access_log")):
+    created_at_start = {path for _, path in file_options("node.data_dir")}
+    for option_text, path in (
+        log for table in tables for log in file_options(f"{table}.access_log")
+    ):
         if not os.path.isdir(path.parent):
-            yield f"{shown}: there is no directory {path.parent}"
+            yield f"{option_text}: there is no directory {path.parent}"
         elif os.path.isdir(path):
-            yield f"{shown}: expected a file, but found a directory"
-    for shown, path in files("node.buffers.directory"):
-        if path not in made and not os.path.isdir(path):
-            yield f"{shown}: there is no such directory"
-    for place, _ in paths.find(document, "listener.*.tracing"):
+            yield f"{option_text}: expected a file, but found a directory"
+    for option_text, path in file_options("node.buffers.directory"):
+        if path not in created_at_start and not os.path.isdir(path):
+            yield f"{option_text}: there is no such directory"
+
+    for option_path, _ in paths.find(document, "listener.*.tracing"):
         from meshlb.proxy.traces.tracers import sdk_fault
 
         if fault := sdk_fault():
-            yield f"{paths.show(place)}: {fault}"
+            yield f"{paths.show(option_path)}: {fault}"
 
 
 def report(config: Path, error: ConfigError) -> NoReturn:
     """Print every fault on a line of its own, and exit with code 2."""
     for fault in error.faults:
+        # A fault may already begin with the name of its file.
         prefix = "" if fault.startswith((f"{config}:", "/")) else f"{config}: "
         print_error(f"{prefix}{fault}")
     raise click.exceptions.Exit(2)

@@ -1,1 +1,1 @@
-"""`meshlb backup` and `meshlb restore`: copies between a cluster and a file or a Redis server."""
+"""`meshlb backup` and `meshlb restore`, which copy between a cluster and a file or Redis."""

@@ -1,12 +1,12 @@
-"""The backup file: its format, its encryption, and how it replaces an earlier one.
+"""The backup file: its format, its encryption, and how it replaces an earlier backup.
 
-    header   `MAGIC`, the version (2 bytes), a random salt (32), and a check of the key (8)
-    frames   each a length (4 bytes), and so many bytes of AES-256-GCM
+    header   `MAGIC`, the version (2 bytes), a random salt (32), and a key check value (8)
+    frames   each has a length (4 bytes), and that many bytes of AES-256-GCM
 
 The cipher's key is derived from the operator's key and the salt. The nonce is the frame's number,
 and the header is associated data, so frames cannot be dropped, moved or taken from another file. A
-frame holds the letter of its `Section` and a record of `meshlb.wire.backup`. The last one is `END`,
-so a cut is noticed too. Numbers are big-endian.
+frame holds the letter of its `Section` and a record of `meshlb.wire.backup`. The last frame is
+`END`, so truncation is noticed too. Numbers are big-endian.
 """
 
 import enum
@@ -43,21 +43,25 @@ _LENGTH_BYTES: Final = 4
 _NONCE_BYTES: Final = 12
 
 _date = re.compile(r"(?:\d\d[-_.]\d\d[-_.]20\d\d|20\d\d[-_./]?[01]\d)[-_./:T\d]*")
+"""Matches a date in a path, such as `31.01.2025` or `2025-01-31`, and any time after it."""
 
 
 class Section(bytes, enum.Enum):
     """The kind of a frame's record. The first frame, and no other, is `CLUSTER`."""
 
     CLUSTER = b"c"
+    """The key that hashes session keys, and the overrides, such as drains, that commands set."""
     PINS = b"p"
+    """A page of the stick table."""
     VALUES = b"v"
+    """A page of the data of Redis clients."""
     FILES = b"f"
-    """A part of the node's files, encoded as in an invitation."""
+    """A chunk of the node's configuration files, packed as for `meshlb join`."""
     END = b"e"
 
 
 class ArchiveError(click.ClickException):
-    """A file is not a whole backup that this release can read with this key; exit code 1."""
+    """A file is not a complete backup that this release can read with this key; exit code 1."""
 
 
 def _cipher(key: bytes, salt: bytes) -> tuple[AESGCM, bytes]:
@@ -67,13 +71,13 @@ def _cipher(key: bytes, salt: bytes) -> tuple[AESGCM, bytes]:
 
 
 def write_frames(file: IO[bytes], key: bytes, frames: Iterable[tuple[bytes, bytes]]) -> None:
-    """Write a whole backup."""
+    """Write a complete backup; each of `frames` is a section and its record."""
     salt = os.urandom(32)
-    cipher, check = _cipher(key, salt)
-    file.write(header := _HEADER.pack(MAGIC, VERSION, salt, check))
+    cipher, key_check = _cipher(key, salt)
+    file.write(header := _HEADER.pack(MAGIC, VERSION, salt, key_check))
     for number, (section, record) in enumerate(chain(frames, [(Section.END, b"")])):
-        sealed = cipher.encrypt(number.to_bytes(_NONCE_BYTES), section + record, header)
-        file.writelines((len(sealed).to_bytes(_LENGTH_BYTES), sealed))
+        ciphertext = cipher.encrypt(number.to_bytes(_NONCE_BYTES), section + record, header)
+        file.writelines((len(ciphertext).to_bytes(_LENGTH_BYTES), ciphertext))
     file.flush()
 
 
@@ -83,23 +87,30 @@ def read_frames(file: IO[bytes], key: bytes) -> Iterator[tuple[bytes, bytes]]:
     header = file.read(_HEADER.size)
     if len(header) < _HEADER.size or not header.startswith(MAGIC):
         raise ArchiveError("not a file of `meshlb backup`")
-    _, version, salt, check = _HEADER.unpack(header)
+    _, version, salt, key_check = _HEADER.unpack(header)
     if version != VERSION:
         raise ArchiveError(f"expected format {VERSION}, found {version}; use a later meshlb")
-    cipher, expected = _cipher(key, salt)
-    if check != expected:
+    cipher, expected_key_check = _cipher(key, salt)
+    if key_check != expected_key_check:
         raise ArchiveError("the backup was made with another key, or its first bytes are damaged")
+
     for number in count():
-        damaged = ArchiveError(f"the backup is damaged or cut short after {file.tell():,} bytes")
+        damaged_error = ArchiveError(
+            f"the backup is damaged or cut short after {file.tell():,} bytes"
+        )
         size_bytes = int.from_bytes(file.read(_LENGTH_BYTES))
-        if size_bytes > backup.PAGE_BYTES_MAX or len(sealed := file.read(size_bytes)) < size_bytes:
-            raise damaged
+        if size_bytes > backup.PAGE_BYTES_MAX:
+            raise damaged_error
+        ciphertext = file.read(size_bytes)
+        if len(ciphertext) < size_bytes:
+            raise damaged_error
         try:
-            frame = cipher.decrypt(number.to_bytes(_NONCE_BYTES), sealed, header)
+            frame = cipher.decrypt(number.to_bytes(_NONCE_BYTES), ciphertext, header)
         except InvalidTag:
-            raise damaged from None
+            raise damaged_error from None
+        # The first frame must be `CLUSTER`, and no other may be.
         if (frame[:1] == Section.CLUSTER) != (number == 0):
-            raise damaged
+            raise damaged_error
         if frame == Section.END:
             break
         yield frame[:1], frame[1:]
@@ -108,7 +119,10 @@ def read_frames(file: IO[bytes], key: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def verify(file: IO[bytes], key: bytes) -> Counter[str]:
-    """Count a whole backup's overrides, pins, values and files; or raise `ArchiveError`."""
+    """Read and check the whole backup, and raise `ArchiveError` if anything is wrong.
+
+    Return the numbers of its overrides (under the key "orders"), pins, values and files.
+    """
     counts = Counter(orders=0, pins=0, values=0)
     try:
         for section, record in read_frames(file, key):
@@ -118,7 +132,7 @@ def verify(file: IO[bytes], key: bytes) -> Counter[str]:
                 counts["pins"] += len(backup.PINS.unpack(record))
             elif section == Section.VALUES:
                 for value in backup.VALUES.unpack(record).values:
-                    backup.unpack_content(value.content)
+                    backup.unpack_content(value.content)  # This raises if it is malformed.
                     counts["values"] += 1
             elif section != Section.FILES:
                 raise ValueError("it has an unknown section")
@@ -130,7 +144,8 @@ def verify(file: IO[bytes], key: bytes) -> Counter[str]:
 
 
 def saved_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
-    """Return the node's files, if the backup has them; they follow its first frame."""
+    """Return the node's configuration files, or None if the backup has none."""
+    # The frames with the files directly follow the first frame.
     frames = islice(read_frames(file, key), 1, None)
     parts = [part for _, part in takewhile(lambda frame: frame[0] == Section.FILES, frames)]
     if not parts:
@@ -141,18 +156,18 @@ def saved_files(file: IO[bytes], key: bytes) -> "InvitationFiles | None":
 
 
 def earlier_backup(path: Path) -> str | None:
-    """Find a backup in the folder of `path`, or in a folder that differs only by its date."""
-    folders = glob.escape(str(path.absolute().parent))
-    folders = _date.sub(lambda date: re.sub(r"\d", "[0-9]", date[0]), folders)
-    for other in filter(os.path.isfile, glob.iglob(f"{folders}/*")):
-        with suppress(OSError), open(other, "rb") as file:
+    """Find a backup in the folder of `path`, or in a folder whose name differs only by a date."""
+    folder_pattern = glob.escape(str(path.absolute().parent))
+    folder_pattern = _date.sub(lambda date: re.sub(r"\d", "[0-9]", date[0]), folder_pattern)
+    for candidate in filter(os.path.isfile, glob.iglob(f"{folder_pattern}/*")):
+        with suppress(OSError), open(candidate, "rb") as file:
             if file.read(len(MAGIC)) == MAGIC:
-                return other
+                return candidate
     return None
 
 
 def check_has_no_files(path: Path, key: bytes) -> None:
-    """Refuse to let a backup without the configuration replace one that has it."""
+    """Raise an error if `path` is a backup with the configuration, which the new one lacks."""
     if path.is_file():
         with path.open("rb") as file, suppress(ArchiveError):
             if any(section == Section.FILES for section, _ in islice(read_frames(file, key), 2)):
@@ -163,7 +178,11 @@ def check_has_no_files(path: Path, key: bytes) -> None:
 
 
 def check_is_empty(path: Path, key: bytes) -> None:
-    """Refuse to let a cluster that has lost all sessions replace the backup that still has them."""
+    """Raise an error unless the file at `path` is missing, empty, or a backup without sessions.
+
+    Call this if the new backup has no sessions. A cluster that has lost them all should not replace
+    the backup that still has them.
+    """
     if not path.exists() or not path.stat().st_size:
         return
     with path.open("rb") as file, suppress(ArchiveError):
@@ -181,24 +200,27 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
     """Yield a temporary file of mode 600; after the block, flush it and rename it to `path`."""
     if os.path.lexists(path) and not _is_replaceable(path):
         raise CommandUsageError(f"{path} exists, and is not an earlier backup; choose another name")
-    descriptor, partial = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)
+    descriptor, temporary_path = tempfile.mkstemp(".partial", f".{path.name}.", path.parent)
     try:
         with open(descriptor, "wb") as file:
             yield file
             file.flush()
             os.fsync(descriptor)
-        os.replace(partial, path)
+        os.replace(temporary_path, path)
     finally:
-        Path(partial).unlink(missing_ok=True)
+        Path(temporary_path).unlink(missing_ok=True)
+
+    # Make the rename durable.
     with suppress(OSError):  # Not every folder can be read or flushed.
-        folder = os.open(path.parent, os.O_RDONLY)
+        folder_descriptor = os.open(path.parent, os.O_RDONLY)
         try:
-            os.fsync(folder)
+            os.fsync(folder_descriptor)
         finally:
-            os.close(folder)
+            os.close(folder_descriptor)
 
 
 def _is_replaceable(path: Path) -> bool:
+    """Return whether `path` is a regular file that is an earlier backup, or is empty."""
     if path.is_symlink() or not path.is_file():
         return False
     with path.open("rb") as file:

@@ -1,4 +1,8 @@
-"""A cluster as the source or the target of a copy, through the admin API of one node."""
+"""Reads and writes a cluster's data for `backup` and `restore`, through one node's admin API.
+
+The data are values (the keys of Redis clients), pins (the entries of the stick table) and overrides
+(such as drains and weights that commands have set). Values and pins travel in pages.
+"""
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,44 +19,57 @@ from meshlb.wire.topics import PayloadCodec
 TIMEOUT_S: Final = 120.0
 
 RETRIES_MAX: Final = 30
-"""How often a page is tried again, a second apart: enough for an upgrade or a restart."""
+"""The most retries of a request, a second apart: enough for an upgrade or a restart."""
 
 T = TypeVar("T")
 
 
 class ClusterStore:
-    """Implements `ValueStore`, and also carries pins and overrides.
+    """A cluster as one side of a copy: implements `ValueStore`, and carries pins and overrides too.
 
     Attributes:
-        status: the status of the node at the start.
+        status: the node's response to `/v1/status`, from when this object was created.
     """
 
     name = "meshlb"
 
     def __init__(self, client: AdminClient, *, force: bool, is_new: bool = False) -> None:
-        """Fetch the node's status. With `force`, a node in a minority is accepted too.
+        """Fetch the node's status.
 
-        `is_new` marks a cluster just started by `--init`, whose first pins yield to the backup's.
+        Args:
+            client: the client of the node's admin API.
+            force: go on even if the node is in the minority of a partition.
+            is_new: `restore --init` has just started this cluster, so any pins that it already has
+                may be lost in favour of the backup's.
         """
         self._is_new = is_new
         self._client = client
         self._force = "true" if force else "false"
         self.status = client.ask("/v1/status")
         self._ahead_ms: float | None = None
+        """The cluster's clock minus this machine's monotonic clock; None until it is first needed.
+        """
 
     def now_ms(self) -> int:
         """Return the time on the cluster's clock, so that this machine's does not matter."""
         if self._ahead_ms is None:
+            # Read no keys: even an empty page carries the time.
             page = self._fetch("/v1/backup/values", backup.KEYS.pack(()), backup.VALUES)
             self._ahead_ms = page.now_ms - time.monotonic() * 1_000
         return round(time.monotonic() * 1_000 + self._ahead_ms)
 
     def begin_backup(self) -> SavedCluster:
-        """Return the hash key and the overrides; all nodes log the request."""
+        """Return the key that hashes session keys, and the overrides.
+
+        All nodes log that a backup is being made.
+        """
         return self._fetch("/v1/backup", b"", backup.CLUSTER)
 
     def files_not_in_force(self, digests: Mapping[str, bytes]) -> list[str]:
-        """Return the names of the files whose content in force at the node has another digest."""
+        """Return the names of the files that differ from the content that the node is using.
+
+        `digests` has the digest of each file's content, by the file's name.
+        """
         body = backup.FILE_DIGESTS.pack(tuple(digests.items()))
         try:
             return list(self._post(self._client.send, "/v1/backup/files", body)["not_in_force"])
@@ -62,7 +79,11 @@ class ClusterStore:
             return []
 
     def files_before_edits(self, proofs: Mapping[str, bytes]) -> bytes | None:
-        """Return these files as they are in force, packed; None from releases up to 0.6.0."""
+        """Return the content that the node is using of these files, packed by `pack_files`.
+
+        `proofs` has a digest of each file on the disk, which proves that the caller may read it.
+        Return None if the node lacks this request, as releases up to 0.6.0 do.
+        """
         body = backup.FILE_DIGESTS.pack(tuple(proofs.items()))
         try:
             return self._post(self._client.fetch, "/v1/backup/contents", body)
@@ -72,45 +93,51 @@ class ClusterStore:
             return None
 
     def begin_restore(self, saved: SavedCluster) -> Any:
-        """Send the hash key and the overrides; return the response; all nodes log the request."""
+        """Send the hash key and the overrides of a backup, and return the node's JSON response.
+
+        All nodes log that a restore has begun.
+        """
         send = partial(self._client.send, new=str(self._is_new).lower())
         return self._post(send, "/v1/restore", backup.CLUSTER.pack(saved))
 
     def log_restore(self) -> str:
-        """Begin a restore that has neither a hash key nor overrides; return the fingerprint."""
+        """Begin a restore without a hash key or overrides, so that the nodes log it.
+
+        Return the cluster's fingerprint, which identifies the cluster.
+        """
         return str(self.begin_restore(SavedCluster(None, encode(())))["fingerprint"])
 
     def pins(self) -> Iterator[tuple[SavedPin, ...]]:
         """Yield all pins in pages."""
-        after = b""
-        while page := self._fetch("/v1/backup/pins", after, backup.PINS):
+        last_key = b""
+        while page := self._fetch("/v1/backup/pins", last_key, backup.PINS):
             yield page
-            after = page[-1].key
+            last_key = page[-1].key
 
     def values(self) -> Iterator[Sequence[SavedValue]]:
         """Yield all values in pages."""
-        after = b""
+        last_key = b""
         try:
-            while page := self._fetch("/v1/backup/range", after, backup.VALUES).values:
+            while page := self._fetch("/v1/backup/range", last_key, backup.VALUES).values:
                 yield page
-                after = page[-1].key
+                last_key = page[-1].key
         except NodeRefusedError as error:
             if error.code != "not_found":  # Releases up to 0.5.1 read each key separately.
                 raise
             for keys in self.scan():
-                yield from self.read([key for key in keys if key > after])
+                yield from self.read([key for key in keys if key > last_key])
 
     def restore_pins(self, page: bytes) -> dict[str, int]:
-        """Send a page of pins, and return their number for each outcome."""
+        """Send a packed page of pins from a backup, and return the count for each outcome."""
         return dict(self._post(self._client.send, "/v1/restore/pins", page))
 
     def load_pins(self, page: backup.ForeignPins) -> dict[str, int]:
-        """Do as `restore_pins` for a page of another proxy's table."""
+        """Send a page of another proxy's stick table, and return the count for each outcome."""
         body = backup.FOREIGN_PINS.pack(page)
         return dict(self._post(self._client.send, "/v1/restore/table", body))
 
     def count(self) -> int:
-        """See `ValueStore`."""
+        """Return how many keys the node reported at the start."""
         return int((self.status.get("values") or {}).get("keys", 0))
 
     def free_bytes(self) -> int:
@@ -119,38 +146,43 @@ class ClusterStore:
         return max(0, int(values.get("room_bytes", 0) - values.get("size_bytes", 0)))
 
     def scan(self) -> Iterator[Sequence[bytes]]:
-        """See `ValueStore`."""
+        """Yield all keys in pages."""
         start = b""
         while page := self._fetch("/v1/backup/keys", start, backup.KEYS):
             yield page
-            start = page[-1] + b"\0"
+            start = page[-1] + b"\0"  # The smallest possible key after the last one.
 
     def read(self, keys: Sequence[bytes]) -> Iterator[Sequence[SavedValue]]:
-        """See `ValueStore`."""
+        """Yield the values of `keys` in pages; the node may return only the first few at a time."""
         while keys:
             page = self._fetch("/v1/backup/values", backup.KEYS.pack(tuple(keys)), backup.VALUES)
             yield page.values
             keys = keys[len(page.values) :]
 
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
-        """See `ValueStore`."""
+        """Carry out the conditional `writes`, and return the outcome or error message of each."""
         body = backup.WRITES.pack(tuple(writes))
         return list(self._post(self._client.send, "/v1/restore/values", body)["outcomes"])
 
     def _fetch(self, path: str, body: bytes, codec: PayloadCodec[T]) -> T:
+        """POST `body` to `path`, and decode the binary response with `codec`."""
         try:
             return codec.unpack(self._post(self._client.fetch, path, body))
         except ValueError:
             raise NodeRefusedError(f"{self._client.address}: not a meshlb admin API") from None
 
     def _post(self, send: Callable[..., T], path: str, body: bytes) -> T:
+        """POST `body` with the client's method `send`, and retry while the node is not ready."""
         retries = 0
         while True:
             try:
                 return send("POST", path, body=body, timeout_s=TIMEOUT_S, force=self._force)
             except NodeRefusedError as error:
-                is_founding = self._is_new and error.code == "minority"
-                if not (is_founding or error.code in ("", "not_ready")) or retries == RETRIES_MAX:
+                # A cluster that has just been started may not have its majority yet.
+                is_still_forming = self._is_new and error.code == "minority"
+                # An error without a code means that the node has not responded.
+                is_temporary = is_still_forming or error.code in ("", "not_ready")
+                if not is_temporary or retries == RETRIES_MAX:
                     raise
                 self._client.warn(f"{error.message}; trying again")
             retries += 1

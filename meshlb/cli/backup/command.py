@@ -1,9 +1,11 @@
 """`meshlb backup` and `meshlb restore`: their options, and the order of their steps.
 
-`place` is the FILE or URL argument. A file is a series of encrypted *frames* (see `archive`): the
-cluster's state with its overrides ("orders"), configuration files, pins and values. A copy from or
-to Redis runs in *passes*, each of which copies what has changed since the last. A `Tally` collects
-the counts and failures for the summary.
+The commands get their FILE or URL argument as `place`. A file is a series of encrypted frames (see
+`archive`). They hold the cluster's overrides (drains, weights and so on; the API calls them
+"orders"), its configuration files, its pins (the stick table) and its values (the Redis data).
+
+A copy from or to Redis is run repeatedly, and each such pass copies what has changed since the
+last. A `Tally` collects the counts and failures for the summary.
 """
 
 import base64
@@ -42,7 +44,7 @@ from meshlb.wire.backup import CopyOutcome, ValuePage, ValueWrite
 from meshlb.wire.codec import decode
 
 SECRET_BYTES_MAX: Final = 4_096
-"""How much is read of a file with a key or a password."""
+"""The most bytes that are read from a file with a key or a password."""
 
 
 class CopyOptions(NamedTuple):
@@ -63,15 +65,18 @@ class _FirstNode(NamedTuple):
     """The options of `restore --init`."""
 
     is_wanted: bool
+    """Whether `--init` was given."""
     folder: Path
     address: str | None
     pairs: tuple[str, ...]
+    """The OLD=NEW arguments, each of which replaces an IP address in the configuration."""
     without_floating: bool
     take_addresses: bool
 
 
 def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
-    files = {
+    """Add the FILE|URL argument, the admin options and the fields of `CopyOptions` to a command."""
+    file_options = {
         "--key-file": "For a FILE: the key that encrypts it. `backup` makes it the first time.",
         "--state": "For Redis: the file that remembers what was copied. Use the same one for all"
         " passes, in both directions.",
@@ -80,17 +85,19 @@ def _copy_options(function: Callable[..., None]) -> Callable[..., None]:
         "--redis-cert": "A client certificate, if Redis requires one.",
         "--redis-key": "The key of that certificate, unless it is in the same file.",
     }
-    meaning = "Proceed at a node in a minority."
-    function = click.option("--force", is_flag=True, help=meaning)(admin_options(function))
-    meaning = "Copy changes and deletions even if a side seems emptied or replaced."
-    function = click.option("--trust-state", is_flag=True, help=meaning)(function)
-    meaning = "For Redis: copy only keys like 'session:*'. Repeat it for several patterns."
-    function = click.option("--match", metavar="PATTERN", multiple=True, help=meaning)(function)
-    for name, meaning in reversed(files.items()):
-        kind = click.Path(
+    help_text = "Proceed at a node in a minority."
+    function = click.option("--force", is_flag=True, help=help_text)(admin_options(function))
+    help_text = "Copy changes and deletions even if a side seems emptied or replaced."
+    function = click.option("--trust-state", is_flag=True, help=help_text)(function)
+    help_text = "For Redis: copy only keys like 'session:*'. Repeat it for several patterns."
+    function = click.option("--match", metavar="PATTERN", multiple=True, help=help_text)(function)
+    # The help lists first the option that is added last.
+    for name, help_text in reversed(file_options.items()):
+        # The command itself may create the state file and the key file.
+        path_type = click.Path(
             exists=name not in ("--state", "--key-file"), dir_okay=False, path_type=Path
         )
-        function = click.option(name, metavar="PATH", type=kind, help=meaning)(function)
+        function = click.option(name, metavar="PATH", type=path_type, help=help_text)(function)
     return click.argument("place", metavar="FILE|URL")(function)
 
 
@@ -124,7 +131,7 @@ def backup(
         _copy_redis(client, place, options, tally, is_backup=True)
     else:
         _save_file(client, place, folder or local_folder(), options, tally)
-    tally.report(as_json=as_json, err=place == "-")
+    tally.report(as_json=as_json, err=place == "-")  # With `-`, stdout carries the backup.
 
 
 @click.command()
@@ -181,15 +188,20 @@ def restore(
     """
     options = CopyOptions(**given)
     tally = Tally()
-    if (haproxy_table or "://" in place) if init else (folder or address or pairs):
+
+    is_init_without_backup = init and (haproxy_table or "://" in place)
+    lacks_init = not init and (folder or address or pairs)
+    if is_init_without_backup or lacks_init:
         raise CommandUsageError(
             "--folder, --address and OLD=NEW need --init, which restores a backup FILE"
         )
     if (without_floating or take_addresses) and not init:
         raise CommandUsageError("--without-floating and --take-addresses need --init")
+
     if haproxy_table:
         from meshlb.cli.backup.haproxy_table import load_table, read_table  # It is slow to import.
 
+        # Of the `CopyOptions`, only `--force` is allowed.
         if check or any(options._replace(force=False)):
             raise CommandUsageError("--haproxy-table takes no options of backups or of Redis")
         with _file_errors(place), click.open_file(place, "rb") as file:
@@ -199,10 +211,10 @@ def restore(
     elif pool is not None:
         raise CommandUsageError("--pool needs --haproxy-table")
     elif "://" not in place:
-        first = _FirstNode(
+        init_options = _FirstNode(
             init, (folder or HOME).absolute(), address, pairs, without_floating, take_addresses
         )
-        _restore_file(client, place, first, options, tally, check=check)
+        _restore_file(client, place, init_options, options, tally, check=check)
     elif check:
         raise CommandUsageError("--check is for a file, not for Redis")
     else:
@@ -211,112 +223,144 @@ def restore(
 
 
 def _save_file(
-    client: AdminClient, place: str, folder: Path | None, options: CopyOptions, tally: Tally
+    client: AdminClient, file_name: str, folder: Path | None, options: CopyOptions, tally: Tally
 ) -> None:
-    new_key = options.key_file if not os.path.lexists(options.key_file or "") else None
-    if new_key and place != "-" and (earlier := archive.earlier_backup(Path(place))):
+    """Write a backup to the file `file_name`, or to stdout if that is `-`.
+
+    `folder` has the node's configuration files; if it is None, the backup lacks them.
+    """
+    # If `--key-file` names a missing file, a new key is made. That is refused next to earlier
+    # backups, as the operator then probably means the key of those.
+    new_key_file = options.key_file if not os.path.lexists(options.key_file or "") else None
+    if new_key_file and file_name != "-" and (earlier := archive.earlier_backup(Path(file_name))):
         raise CommandUsageError(
-            f"{new_key.absolute()}: there is no such file, but there is {earlier}; name the key of"
-            f" that backup, or for a new one run `meshlb keygen --output {new_key}`"
+            f"{new_key_file.absolute()}: there is no such file, but there is {earlier}; name the"
+            f" key of that backup, or for a new one run `meshlb keygen --output {new_key_file}`"
         )
-    key = _key(options, is_backup=True, may_be_new=place != "-" and not os.path.lexists(place))
-    if new_key and os.path.realpath(new_key) == os.path.realpath(place):
+    is_new_backup_file = file_name != "-" and not os.path.lexists(file_name)
+    key = _key(options, is_backup=True, may_be_new=is_new_backup_file)
+    if new_key_file and os.path.realpath(new_key_file) == os.path.realpath(file_name):
         raise CommandUsageError("expected different files for the backup and its key")
-    if place == "-" and sys.stdout.isatty():
+    if file_name == "-" and sys.stdout.isatty():
         raise CommandUsageError("a backup is not text; name a file, or redirect the output")
+
     cluster = ClusterStore(client, force=options.force)
-    frames: Iterable[tuple[Section, bytes]] = ()
-    lacks = ["the configuration", "the credentials"]
-    if folder and cluster.status["cluster"]:
+    config_frames: Iterable[tuple[Section, bytes]] = ()
+    unsaved = ["the configuration", "the credentials"]
+    if folder and cluster.status["cluster"]:  # The files of a standalone node are not saved.
         from meshlb.cli.backup import configuration  # It is slow to import.
 
         files = configuration.files_in_force(folder, cluster, tally)
-        frames = configuration.file_frames(files, tally)
-        lacks = configuration.lacking_files(files, folder.absolute())
-    elif place != "-":
-        with _file_errors(place):
-            archive.check_has_no_files(Path(place), key)
-    if lacks:
-        tally.remark(f"the backup lacks {', '.join(lacks)}; save these yourself", lacks=lacks)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # It removes the partial file.
-    output = nullcontext(sys.stdout.buffer) if place == "-" else archive.replacing(Path(place))
-    with _file_errors(place), output as file:
+        config_frames = configuration.file_frames(files, tally)
+        unsaved = configuration.lacking_files(files, folder.absolute())
+    elif file_name != "-":
+        with _file_errors(file_name):
+            archive.check_has_no_files(Path(file_name), key)
+    if unsaved:
+        tally.remark(f"the backup lacks {', '.join(unsaved)}; save these yourself", lacks=unsaved)
+
+    # Treat SIGTERM like Ctrl-C, so that the partial file is removed.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    output = (
+        nullcontext(sys.stdout.buffer) if file_name == "-" else archive.replacing(Path(file_name))
+    )
+    with _file_errors(file_name), output as file:
         with tally.progress(cluster.count() + cluster.status["pins"]):
-            archive.write_frames(file, key, _frames(cluster, frames, tally))
-        if place != "-" and not tally.total("pins") + tally.total("values"):
-            archive.check_is_empty(Path(place), key)
-        if new_key:  # Write it last, or the retry of a failed backup would trust a leftover key.
-            if os.path.lexists(new_key):
-                raise ArchiveError(f"another command has just made {new_key}; repeat this one")
-            write_files(new_key.parent, {new_key.name: (PRIVATE, base64.b64encode(key) + b"\n")})
-            echo(f"{new_key}: made a new key; keep a copy apart from the backups", err=True)
+            archive.write_frames(file, key, _frames(cluster, config_frames, tally))
+        is_without_sessions = file_name != "-" and not tally.total("pins") + tally.total("values")
+        if is_without_sessions:
+            archive.check_is_empty(Path(file_name), key)
+        # Write a new key last, or the retry of a failed backup would trust a leftover key.
+        if new_key_file:
+            if os.path.lexists(new_key_file):
+                raise ArchiveError(f"another command has just made {new_key_file}; repeat this one")
+            write_files(
+                new_key_file.parent, {new_key_file.name: (PRIVATE, base64.b64encode(key) + b"\n")}
+            )
+            echo(f"{new_key_file}: made a new key; keep a copy apart from the backups", err=True)
 
 
 def _restore_file(
     client: AdminClient,
-    place: str,
-    first: _FirstNode,
+    file_name: str,
+    init_options: _FirstNode,
     options: CopyOptions,
     tally: Tally,
     *,
     check: bool,
 ) -> None:
+    """Verify the backup in the file `file_name`, and then load it; with `check`, only report."""
     from meshlb.cli.backup import configuration  # These are slow to import.
     from meshlb.cli.setup.renumbering import parse_pairs
 
     key = _key(options)
-    changes = parse_pairs(first.pairs)
-    with _file_errors(place), _opened(place) as file:
+    address_changes = parse_pairs(init_options.pairs)
+    with _file_errors(file_name), _opened(file_name) as file:
         try:
             counts = archive.verify(file, key)
         except ArchiveError as error:
-            raise ArchiveError(f"{place}: {error.message}; nothing was changed") from None
+            raise ArchiveError(f"{file_name}: {error.message}; nothing was changed") from None
         files = archive.saved_files(file, key)
-        if files is not None and first.without_floating:
-            files = configuration.without_floating(files, first.folder)
+        if files is not None and init_options.without_floating:
+            files = configuration.without_floating(files, init_options.folder)
+
         if check:
-            for subject, count in counts.items():
-                tally.add(subject, {"checked": count})
+            for category, count in counts.items():
+                tally.add(category, {"checked": count})
             configuration.check_init(
-                files, first.folder, changes if first.is_wanted else None, tally
+                files,
+                init_options.folder,
+                address_changes if init_options.is_wanted else None,
+                tally,
             )
-            if files is not None and not first.take_addresses:
-                configuration.warn_of_conflicts(files, first.folder, changes, tally)
+            if files is not None and not init_options.take_addresses:
+                configuration.warn_of_conflicts(files, init_options.folder, address_changes, tally)
             return
-        is_new = first.is_wanted and not os.path.exists(first.folder / CONFIG)
-        if first.is_wanted:
+
+        is_new_cluster = init_options.is_wanted and not os.path.exists(init_options.folder / CONFIG)
+        if init_options.is_wanted:
             client = configuration.first_node(
                 files,
-                first.folder,
-                first.address,
-                changes,
+                init_options.folder,
+                init_options.address,
+                address_changes,
                 client,
-                take_addresses=first.take_addresses,
+                take_addresses=init_options.take_addresses,
             )
-        del counts["files"]
-        cluster = ClusterStore(client, force=options.force, is_new=is_new)
+        del counts["files"]  # Files are not sent to the cluster, so the progress bar omits them.
+        cluster = ClusterStore(client, force=options.force, is_new=is_new_cluster)
         with tally.progress(counts.total()):
             _restore_frames(cluster, archive.read_frames(file, key), counts, tally)
     _check_pins_are_saved(client, tally)
 
 
 def _check_pins_are_saved(client: AdminClient, tally: Tally) -> None:
-    if tally.total("pins") and not (store := client.ask("/v1/status")["store"])["written"]:
+    """Report a failure if pins were restored, but the node cannot write them to its disk."""
+    if not tally.total("pins"):
+        return
+    store = client.ask("/v1/status")["store"]
+    if not store["written"]:
         remedy = "repair that, and repeat this command"
         tally.fail("pins", 0, f"the node has the pins only in memory: {store['reason']}; {remedy}")
 
 
 def _frames(
-    cluster: ClusterStore, files: Iterable[tuple[Section, bytes]], tally: Tally
+    cluster: ClusterStore, config_frames: Iterable[tuple[Section, bytes]], tally: Tally
 ) -> Iterator[tuple[Section, bytes]]:
+    """Yield all frames of a backup, fetching them from the cluster, and count their items."""
     saved = cluster.begin_backup()
     yield Section.CLUSTER, records.CLUSTER.pack(saved)
-    yield from files
+    yield from config_frames
     tally.add("orders", {CopyOutcome.COPIED: len(decode(saved.orders))})
+
     for pins in cluster.pins():
         yield Section.PINS, records.PINS.pack(pins)
         tally.add("pins", {CopyOutcome.COPIED: len(pins)})
-    for page in cluster.values() if cluster.status.get("values") else ():
+
+    if not cluster.status.get("values"):  # The node stores no Redis data.
+        return
+    for page in cluster.values():
+        # A value without content has been deleted, or could not be read (`fault`).
         values = tuple(value for value in page if value.content)
         yield Section.VALUES, records.VALUES.pack(ValuePage(values, cluster.now_ms()))
         tally.add("values", {CopyOutcome.COPIED: len(values)})
@@ -331,28 +375,38 @@ def _restore_frames(
     counts: dict[str, int],
     tally: Tally,
 ) -> None:
+    """Send the frames of a backup to the cluster; `counts` is the result of `archive.verify`."""
     if counts["values"]:
-        cluster.now_ms()  # A node without values refuses this, before anything has changed.
+        # A node that stores no Redis data refuses this request, before anything has changed.
+        cluster.now_ms()
+
     saved = records.CLUSTER.unpack(next(frames)[1])
-    answer = cluster.begin_restore(saved)
-    tally.add("orders", answer["orders"])
-    if (refusal := answer["pins_refused"]) and counts["pins"]:
-        tally.fail("pins", counts["pins"], f"pins: {refusal}")
+    response = cluster.begin_restore(saved)
+    tally.add("orders", response["orders"])
+    # If the cluster cannot take the pins, this is the reason. The values are restored anyway.
+    pins_refusal = response["pins_refused"]
+    if pins_refusal and counts["pins"]:
+        tally.fail("pins", counts["pins"], f"pins: {pins_refusal}")
+
     for section, record in frames:
         if section == Section.VALUES:
             values = records.VALUES.unpack(record).values
             now_ms = cluster.now_ms()
-            writes = [ValueWrite(it) for it in values if not 0 < it.expires_at_ms <= now_ms]
+            # Skip the values that have expired; an expiry time of 0 means never.
+            writes = [
+                ValueWrite(value) for value in values if not 0 < value.expires_at_ms <= now_ms
+            ]
             tally.add("values", {CopyOutcome.EXPIRED: len(values) - len(writes)})
             for write, outcome in zip(writes, cluster.write(writes), strict=True):
                 tally.add_value(write.value.key, outcome)
-        elif section == Section.PINS and not refusal:
+        elif section == Section.PINS and not pins_refusal:
             tally.add("pins", cluster.restore_pins(record))
 
 
 def _copy_redis(
     client: AdminClient, url: str, options: CopyOptions, tally: Tally, *, is_backup: bool
 ) -> None:
+    """Run one pass of a copy: from the cluster to Redis if `is_backup`, else the other way."""
     import sqlite3  # These are slow to import, and a backup in a file needs none of them.
 
     from redis import AuthenticationError, RedisError
@@ -363,12 +417,14 @@ def _copy_redis(
 
     password = _secret_in(options.password_file) if options.password_file else None
     tls = ClientTls(options.redis_ca, options.redis_cert, options.redis_key)
+    # `cluster` does not exist yet, but the lambda is only called after it has been created.
     redis = RedisStore(url, password, tls, lambda: cluster.now_ms())
     if options.state is None or options.key_file:
         raise CommandUsageError(
             "a copy from or to Redis needs --state, and no --key-file: name a new file for the"
             " first pass, and the same one for all others"
         )
+
     cluster: ClusterStore = ClusterStore(client, force=options.force)
     source, target = (cluster, redis) if is_backup else (redis, cluster)
     try:
@@ -377,29 +433,33 @@ def _copy_redis(
             state = stack.enter_context(
                 closing(CopyState(options.state, redis.database, options.match))
             )
-            copy = CopyPass(source, target, state, cluster.now_ms)
-            before = state.swap_server(server)
+            copy_pass = CopyPass(source, target, state, cluster.now_ms)
+
+            # The state file is only valid for the same two sides as in the previous pass.
+            previous_server = state.swap_server(server)
             if is_backup:
                 fingerprint = records.fingerprint_of(cluster.begin_backup().hash_key or b"")
             else:
                 fingerprint = cluster.log_restore()
-            is_other = state.swap_cluster(cluster.status.get("cluster") or "", fingerprint)
+            is_other_cluster = state.swap_cluster(cluster.status.get("cluster") or "", fingerprint)
             if not options.trust_state:
-                copy.check_sides()
-                check_servers(before, server, is_other_cluster=is_other)
+                copy_pass.check_sides()
+                check_servers(previous_server, server, is_other_cluster=is_other_cluster)
+
             if not is_backup:
                 # The check reads all keys once more, so skip it if Redis obviously fits.
                 if not 0 < redis.memory_bytes < cluster.free_bytes() / 4:
-                    copy.check_room(cluster.free_bytes())
-                for number, count in redis.sizes.items():
-                    if number >= records.DATABASES:
-                        tally.fail("values", count, f"meshlb has no database {number}")
+                    copy_pass.check_room(cluster.free_bytes())
+                for database, count in redis.sizes.items():
+                    if database >= records.DATABASES:
+                        tally.fail("values", count, f"meshlb has no database {database}")
+
             with tally.progress(source.count()):
-                copy.run(tally)
+                copy_pass.run(tally)
             for pattern in sorted(state.unmatched):
                 tally.fail("values", 0, f"no key of {source.name} matches {pattern!r}")
     except RedisError as error:
-        remedy = "; check --password-file" * isinstance(error, AuthenticationError)
+        remedy = "; check --password-file" if isinstance(error, AuthenticationError) else ""
         raise click.ClickException(f"Redis: {str(error).rstrip('.')}{remedy}") from None
     except sqlite3.Error as error:
         is_busy = error.sqlite_errorcode == sqlite3.SQLITE_BUSY
@@ -414,20 +474,26 @@ def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = Fa
         raise CommandUsageError(
             "--state, --match, --trust-state, --password-file and --redis-… need a redis:// URL"
         )
+
     if (path := options.key_file) is not None and not os.path.lexists(path):
         if not may_be_new:
             advice = f", or for a new one run `meshlb keygen --output {path}`" if is_backup else ""
             raise CommandUsageError(
                 f"{path}: there is no such file; name the key of that backup{advice}"
             )
-        if home := node_folder_of(path.parent):
-            raise CommandUsageError(f"{path}: the node could get this key; keep it outside {home}")
+        if node_folder := node_folder_of(path.parent):
+            raise CommandUsageError(
+                f"{path}: the node could get this key; keep it outside {node_folder}"
+            )
         return base64.b64decode(new_secret())
+
     if options.key_file is not None:
         with suppress(ValueError):
             key = base64.b64decode(_secret_in(options.key_file), validate=True)
             if len(key) == CLUSTER_SECRET_BYTES:
                 return key
+
+    # There is no `--key-file`, or it does not hold a valid key.
     if not is_backup:
         raise CommandUsageError("expected --key-file with the key that `meshlb backup` was given")
     advice = "; for a first backup, name a new file" if may_be_new else ""
@@ -437,6 +503,7 @@ def _key(options: CopyOptions, *, is_backup: bool = False, may_be_new: bool = Fa
 
 
 def _secret_in(path: Path) -> str:
+    """Return the key or password in a file, without surrounding white space."""
     with _file_errors(path), path.open("rb") as file:
         try:
             return text_of(path, file.read(SECRET_BYTES_MAX)).strip()
@@ -445,9 +512,9 @@ def _secret_in(path: Path) -> str:
 
 
 @contextmanager
-def _opened(place: str) -> Iterator[IO[bytes]]:
+def _opened(file_name: str) -> Iterator[IO[bytes]]:
     """Yield a file that can be read twice; a pipe is copied to the disk, still encrypted."""
-    with nullcontext(sys.stdin.buffer) if place == "-" else open(place, "rb") as file:
+    with nullcontext(sys.stdin.buffer) if file_name == "-" else open(file_name, "rb") as file:
         if file.seekable():
             yield file
         else:
@@ -458,6 +525,7 @@ def _opened(place: str) -> Iterator[IO[bytes]]:
 
 @contextmanager
 def _file_errors(name: object) -> Iterator[None]:
+    """Turn an `OSError` in the block into an error message that begins with `name`."""
     try:
         yield
     except OSError as error:

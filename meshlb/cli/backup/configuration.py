@@ -1,4 +1,11 @@
-"""Saves a node's configuration files in a backup, and starts a new cluster from them."""
+"""Saves a node's configuration files in a backup, and starts a new cluster from them.
+
+A backup gets the files that are in force, that is, the content that the node is running with. If an
+operator has edited a file without reloading, the node supplies the earlier content.
+
+The files are held as `InvitationFiles`, the same bundle that `meshlb join` receives. Its `content`
+maps each file's relative name to `(mode, bytes)`.
+"""
 
 import os
 from collections.abc import Iterator
@@ -52,6 +59,8 @@ def files_in_force(folder: Path, store: ClusterStore, tally: Tally) -> Invitatio
     with suppress(ConfigError, OSError, ValueError):
         if (files := _if_unedited(config, store)) is not None:
             return files
+
+    # The files on disk have been edited, or cannot be loaded any more.
     try:
         files = _before_edits(config, store)
     except (ConfigError, OSError, ValueError) as error:
@@ -59,42 +68,53 @@ def files_in_force(folder: Path, store: ClusterStore, tally: Tally) -> Invitatio
             f"no backup was made, as it would lack the configuration in force: {error}. Undo or"
             f" apply the change in {folder}; for only the sessions, use --admin without --folder"
         ) from None
-    line = f"the backup has the files that are in force, without the later edits in {folder}"
-    tally.remark(line, lacks_edits=True)
+    remark = f"the backup has the files that are in force, without the later edits in {folder}"
+    tally.remark(remark, lacks_edits=True)
     return files
 
 
 def _if_unedited(config: Path, store: ClusterStore) -> InvitationFiles | None:
-    """Return the files on disk, if the node runs with exactly these."""
-    cluster = load(config, guarded=True).cluster
-    if cluster is None:
+    """Return the files on disk if the node runs with exactly these; otherwise None."""
+    cluster_settings = load(config, guarded=True).cluster
+    if cluster_settings is None:
         return None
-    files = files_beside(config, (cluster.advertise or cluster.bind).host)
-    is_same = ConfigFile(config).digest_now().hex() == store.status["config"]["digest"]
-    return files if is_same and not _edited(files, store) else None
+    files = files_beside(config, (cluster_settings.advertise or cluster_settings.bind).host)
+    is_config_unedited = ConfigFile(config).digest_now().hex() == store.status["config"]["digest"]
+    return files if is_config_unedited and not _edited(files, store) else None
 
 
 def _edited(files: InvitationFiles, store: ClusterStore) -> list[str]:
-    return store.files_not_in_force({name: digest_of(it[1]) for name, it in files.content.items()})
+    """Return the names of those `files` whose content differs from what the node is using."""
+    digests = {name: digest_of(content) for name, (_, content) in files.content.items()}
+    return store.files_not_in_force(digests)
 
 
 def _before_edits(config: Path, store: ClusterStore) -> InvitationFiles:
-    """Fetch the configuration and the edited files from the node, and read the others."""
+    """Fetch the configuration and the edited files from the node, and read the rest from disk."""
     folder = config.parent
     on_disk = files_beside(config, "")
-    texts = _fetch([CONFIG], on_disk, store)
-    # The files for commands do not depend on the configuration.
+    config_in_force = _fetch([CONFIG], on_disk, store)
+
+    # Keep from the disk what the edited configuration does not name: the files for commands, such
+    # as `environment`. `files` shares `content`, so it also gets the additions below.
     content = {name: on_disk.content[name] for name in on_disk.content.keys() - needed_by(config)}
-    files = texts._replace(content=content)
-    content |= texts.content
-    own_keys = files.own_keys(folder)
+    files = config_in_force._replace(content=content)
+    content |= config_in_force.content
+
+    # Read the files that the configuration in force names, each with the history of its
+    # credential, if it has one. Private keys that each machine has for itself are not saved.
+    machine_keys = files.own_keys(folder)
     for path in map(Path, lacking_files(files, folder)):
-        is_shared = path.is_relative_to(folder) and os.path.relpath(path, folder) not in own_keys
+        is_shared = (
+            path.is_relative_to(folder) and os.path.relpath(path, folder) not in machine_keys
+        )
         if is_shared and not path.is_dir():
-            for each in path, *filter(Path.exists, [history_path(path)]):
-                with open_to_read(each) as file:
+            for path_to_read in path, *filter(Path.exists, [history_path(path)]):
+                with open_to_read(path_to_read) as file:
                     mode = os.fstat(file.fileno()).st_mode & 0o777
-                    content[os.path.relpath(each, folder)] = mode, file.read()
+                    content[os.path.relpath(path_to_read, folder)] = mode, file.read()
+
+    # Some of those may have been edited too.
     if edited := _edited(files, store):
         content |= _fetch(edited, files, store).content
     _check_from_disk(files, config)
@@ -102,30 +122,41 @@ def _before_edits(config: Path, store: ClusterStore) -> InvitationFiles:
 
 
 def _fetch(names: list[str], on_disk: InvitationFiles, store: ClusterStore) -> InvitationFiles:
+    """Fetch from the node the content in force of the files `names`, or raise `ValueError`.
+
+    The node only returns a file to a caller that proves to have read it on the disk.
+    """
     proofs = {name: proof_of_reading(on_disk.content[name][1]) for name in names}
     if (packed := store.files_before_edits(proofs)) is None:
         raise ValueError("a file was edited, and the node's release keeps no earlier content")
     files = unpack_files(packed)
-    if unknown := sorted(proofs.keys() - files.content.keys()):
-        raise ValueError(f"the node uses another content of {', '.join(unknown)}")
+    if not_returned := sorted(proofs.keys() - files.content.keys()):
+        raise ValueError(f"the node uses another content of {', '.join(not_returned)}")
     return files
 
 
 def _check_from_disk(files: InvitationFiles, config: Path) -> None:
-    """Check the files of which the node has no copy, as far as the edits allow."""
+    """Validate the files that are saved as they are on disk, because the node keeps no copy.
+
+    A `secrets_file` is checked in any case. The rest is checked by loading the configuration.
+    That reads from the disk, so it is only done if no file but the main one has been edited.
+    """
     folder = config.parent
-    stated = _stated(files, config.parent)
-    for _, name in paths.find(stated, "cluster.secrets_file"):
+    config_document = _stated(files, config.parent)
+    for _, name in paths.find(config_document, "cluster.secrets_file"):
         read_secrets(folder / str(name))
-    others = {name: it[1] for name, it in files.content.items() if name != CONFIG}
+
+    other_files = {name: content for name, (_, content) in files.content.items() if name != CONFIG}
     patterns = includes.shared_patterns(files.content[CONFIG][1])
-    has_new_include = {*includes.find(patterns, folder)} - {*others}
-    if not has_new_include and all(ConfigFile(folder / n).has(it) for n, it in others.items()):
+    new_includes = {*includes.find(patterns, folder)} - {*other_files}
+    if not new_includes and all(
+        ConfigFile(folder / name).has(content) for name, content in other_files.items()
+    ):
         load(config, files.content[CONFIG][1], guarded=True)
 
 
 def file_frames(files: InvitationFiles, tally: Tally) -> Iterator[tuple[Section, bytes]]:
-    """Yield the frames with these files."""
+    """Yield the frames of a backup that hold these files."""
     packed = pack_files(files)
     for start in range(0, len(packed), PAGE_BYTES):
         yield Section.FILES, packed[start : start + PAGE_BYTES]
@@ -134,57 +165,69 @@ def file_frames(files: InvitationFiles, tally: Tally) -> Iterator[tuple[Section,
 
 def lacking_files(files: InvitationFiles, folder: Path) -> list[str]:
     """Return the paths and patterns that a node in `folder` needs in addition to `files`."""
-    stated = _stated(files, folder)
-    patterns = [os.path.relpath(folder / each, folder) for each in patterns_in(stated)]
-    included = map(files.document, includes.among(files.content, patterns))
-    named = [name for document in (stated, *included) for name in all_named(document)]
-    named += [each for each in patterns if place_of(each, folder) is None]
-    needed = {os.path.normpath(folder / name) for name in named}
-    return sorted(each for each in needed if os.path.relpath(each, folder) not in files.content)
+    config_document = _stated(files, folder)
+    include_patterns = [
+        os.path.relpath(folder / pattern, folder) for pattern in patterns_in(config_document)
+    ]
+    included_documents = map(files.document, includes.among(files.content, include_patterns))
+    referenced = [
+        name for document in (config_document, *included_documents) for name in all_named(document)
+    ]
+    # A backup cannot have the files that an `include` pattern finds outside the folder.
+    referenced += [pattern for pattern in include_patterns if place_of(pattern, folder) is None]
+    needed = {os.path.normpath(folder / name) for name in referenced}
+    return sorted(path for path in needed if os.path.relpath(path, folder) not in files.content)
 
 
 def check_init(
-    files: InvitationFiles | None, folder: Path, changes: Renumbering | None, tally: Tally
+    files: InvitationFiles | None, folder: Path, address_changes: Renumbering | None, tally: Tally
 ) -> None:
     """Report what `restore --init` needs in addition to the backup.
 
-    If `changes` (the OLD=NEW addresses) is None, assume an empty machine. Otherwise check this
-    machine, and raise `ArchiveError` if it lacks anything.
+    If `address_changes` (the OLD=NEW arguments) is None, assume an empty machine. Otherwise check
+    this machine, and raise `ArchiveError` if it lacks anything.
     """
     needs = ["a backup that has the configuration"]
     if files is not None:
-        lacking = lacking_files(files, folder)
+        missing_paths = lacking_files(files, folder)
         hosts = _further_addresses(files, folder)
-        lacking += _folders_to_write(_stated(files, folder), folder)
-        if changes is not None:
-            lacking = [each for each in lacking if not (os.path.exists(each) or glob(each))]
+        missing_paths += _folders_to_write(_stated(files, folder), folder)
+        if address_changes is not None:
+            # Drop the files that this machine has, and the addresses that it can bind.
+            missing_paths = [
+                path for path in missing_paths if not (os.path.exists(path) or glob(path))
+            ]
             hosts = [
                 host
                 for host in hosts
-                if not can_bind(Address(str(changes.get(ip_address(host), host)), 0))
+                if not can_bind(Address(str(address_changes.get(ip_address(host), host)), 0))
             ]
-        needs = [*lacking, *(f"{host}=NEW" for host in hosts)]
-    line = f"--init would not work without {', '.join(needs)}" if needs else "--init would work"
-    if needs and changes is not None:
-        raise ArchiveError(line)
-    tally.remark(line, init_needs=needs)
+        needs = [*missing_paths, *(f"{host}=NEW" for host in hosts)]
+
+    message = f"--init would not work without {', '.join(needs)}" if needs else "--init would work"
+    if needs and address_changes is not None:
+        raise ArchiveError(message)
+    tally.remark(message, init_needs=needs)
 
 
 def warn_of_conflicts(
-    files: InvitationFiles, folder: Path, changes: Renumbering, tally: Tally
+    files: InvitationFiles, folder: Path, address_changes: Renumbering, tally: Tally
 ) -> None:
-    """Warn if `restore --init` would now refuse the floating addresses on this machine."""
+    """Warn if `restore --init` on this machine would now refuse the floating addresses.
+
+    It refuses these virtual IPs if another machine already answers for them.
+    """
     if os.path.exists(folder / CONFIG):
         return  # This machine has a node, so `--init` would add no address.
-    if conflict := _address_conflict(files, folder, changes):
+    if conflict := _address_conflict(files, folder, address_changes):
         warning = f"on this machine, however, --init is refused for as long as {conflict}"
         tally.remark(f"warning: {warning}", warnings=[warning])
 
 
-def _address_conflict(files: InvitationFiles, folder: Path, changes: Renumbering) -> str:
+def _address_conflict(files: InvitationFiles, folder: Path, address_changes: Renumbering) -> str:
     """Return which machines use the floating addresses, and what to do; empty if none does."""
-    saved = [each.ip for each in floating_in(_stated(files, folder))]
-    conflicts = describe_conflicts([ip_interface(changes.get(ip, ip)) for ip in saved])
+    saved_ips = [address.ip for address in floating_in(_stated(files, folder))]
+    conflicts = describe_conflicts([ip_interface(address_changes.get(ip, ip)) for ip in saved_ips])
     if not conflicts:
         return ""
     return (
@@ -194,49 +237,65 @@ def _address_conflict(files: InvitationFiles, folder: Path, changes: Renumbering
 
 
 def without_floating(files: InvitationFiles, folder: Path) -> InvitationFiles:
-    """Return the files without `cluster.addresses`."""
+    """Return the files without the option `cluster.addresses`, which lists the virtual IPs."""
     content = dict(files.content)
     for name in (files.config, files.own_file(folder)):
         if floating_in(files.document(name)):
-            mode, saved = content[name]
-            text = with_option(text_of(Path(name), saved), "cluster.addresses", None)
+            mode, saved_content = content[name]
+            text = with_option(text_of(Path(name), saved_content), "cluster.addresses", None)
             content[name] = mode, text.encode()
     return files._replace(content=content)
 
 
 def _stated(files: InvitationFiles, folder: Path) -> dict[str, Any]:
-    stated = files.document(files.config)
-    lay_over(stated, files.document(files.own_file(folder)))
-    return stated
+    """Return the parsed main file, overlaid with the settings of the node's `own_file`."""
+    config_document = files.document(files.config)
+    lay_over(config_document, files.document(files.own_file(folder)))
+    return config_document
 
 
-def _folders_to_write(stated: dict[str, Any], folder: Path) -> list[str]:
-    """Return the folders of logs and buffers, except for those that a start creates."""
+def _folders_to_write(config_document: dict[str, Any], folder: Path) -> list[str]:
+    """Return the folders that logs and buffers need, except for those that a start creates."""
 
-    def named(*patterns: str) -> Iterator[Path]:
-        for place, raw in (found for each in patterns for found in paths.find(stated, each)):
-            with suppress(ValueError):
-                if isinstance(path := paths.at(Settings, place).read(raw, folder), Path):
-                    yield path
+    def configured_paths(*patterns: str) -> Iterator[Path]:
+        """Yield the path in each option that matches one of `patterns`."""
+        for pattern in patterns:
+            for option_path, raw in paths.find(config_document, pattern):
+                with suppress(ValueError):
+                    path = paths.at(Settings, option_path).read(raw, folder)
+                    if isinstance(path, Path):
+                        yield path
 
-    needed = {
+    log_folders = {
         log.parent
-        for log in named("redis.access_log", "pubsub.access_log", "listener.*.access_log")
+        for log in configured_paths(
+            "redis.access_log", "pubsub.access_log", "listener.*.access_log"
+        )
     }
-    present = {folder, Path("/dev"), Path("/var/log/meshlb"), *named("node.data_dir")}
-    return sorted(map(str, needed.union(named("node.buffers.directory")) - present))
+    present = {folder, Path("/dev"), Path("/var/log/meshlb"), *configured_paths("node.data_dir")}
+    return sorted(map(str, log_folders.union(configured_paths("node.buffers.directory")) - present))
 
 
 def _further_addresses(files: InvitationFiles, folder: Path) -> list[str]:
-    """Return the lost machine's addresses that are bound, and that `--init` does not replace."""
-    stated, own = _stated(files, folder), {*paths.texts(files.document(files.own_file(folder)))}
-    floating = {each.ip for each in floating_in(stated)}
-    binds = [each for key in ("*.bind", "listener.*.bind") for _, each in paths.find(stated, key)]
+    """Return the lost machine's IP addresses for which `--init` needs an OLD=NEW argument.
+
+    These are the specific addresses that the configuration binds, except for the floating ones and
+    for the node's own address, which `--init` replaces automatically.
+    """
+    config_document = _stated(files, folder)
+    own_file_values = {*paths.texts(files.document(files.own_file(folder)))}
+    floating = {address.ip for address in floating_in(config_document)}
+    binds = [
+        value
+        for key in ("*.bind", "listener.*.bind")
+        for _, value in paths.find(config_document, key)
+    ]
+
     hosts = set()
     for bind in paths.texts(binds):
         with suppress(ValueError):  # It is a Unix socket.
             host = ip_address(Address.parse(bind).host)
-            is_replaced = bind in own and str(host) == files.own
+            is_replaced = bind in own_file_values and str(host) == files.own
             if not (host.is_unspecified or host.is_loopback or host in floating or is_replaced):
                 hosts.add(str(host))
     return sorted(hosts)
@@ -246,52 +305,63 @@ def first_node(
     files: InvitationFiles | None,
     folder: Path,
     address: str | None,
-    changes: Renumbering,
+    address_changes: Renumbering,
     client: AdminClient,
     *,
     take_addresses: bool,
 ) -> AdminClient:
     """Start a node with these files, unless `folder` has one; return a client for that node."""
     sources = map(click.get_current_context().get_parameter_source, ("admin", "token_file"))
-    is_typed = ParameterSource.COMMANDLINE in sources
-    # A service that has run before was stopped on purpose, so its set-up is not resumed.
-    may_resume = not (is_typed or files is None or os.path.exists("/var/lib/meshlb/data.mdb"))
-    if has_node(folder) or (not may_resume and os.path.exists(folder / CONFIG)):
+    has_explicit_admin_options = ParameterSource.COMMANDLINE in sources
+    # A set-up whose service is not running is resumed. But if the service has a database, it has
+    # run before, and so was stopped on purpose.
+    may_resume_setup = not (
+        has_explicit_admin_options or files is None or os.path.exists("/var/lib/meshlb/data.mdb")
+    )
+    if has_node(folder) or (not may_resume_setup and os.path.exists(folder / CONFIG)):
         if files is not None:
             _warn_of_other_floating(files, folder)
-        return client if is_typed else _client_of(folder) or client
+        if has_explicit_admin_options:
+            return client
+        return _client_of(folder) or client
+
     if files is None:
         raise ArchiveError(
             "this backup has no configuration; start a node with its old files, and restore there"
         )
-    if not take_addresses and (conflict := _address_conflict(files, folder, changes)):
+    if not take_addresses and (conflict := _address_conflict(files, folder, address_changes)):
         raise ArchiveError(
             f"expected unused floating addresses, but {conflict}. Nothing was written"
         )
-    init_from(files, folder, address, changes)
-    if not is_service(folder / CONFIG):
+
+    init_from(files, folder, address, address_changes)
+    if not is_service(folder / CONFIG):  # Without systemd, the operator has to start the node.
         raise IncompleteChangeError("once the node runs, repeat this command to load the sessions")
     return _client_of(folder) or client
 
 
 def _warn_of_other_floating(files: InvitationFiles, folder: Path) -> None:
-    """Warn if an earlier run has set the node up with, or without, floating addresses."""
+    """Warn if only one of the existing configuration and `files` has floating addresses."""
     with suppress(ConfigError):
-        has_some = bool(floating_in(stated_in(folder / CONFIG)))
-        if has_some != bool(floating_in(_stated(files, folder))):
+        node_has_floating = bool(floating_in(stated_in(folder / CONFIG)))
+        if node_has_floating != bool(floating_in(_stated(files, folder))):
             echo(
                 f"meshlb: warning: the node keeps {folder / CONFIG}, which has"
-                f" {'' if has_some else 'no '}floating addresses; change `cluster.addresses` there",
+                f" {'' if node_has_floating else 'no '}floating addresses; change"
+                " `cluster.addresses` there",
                 err=True,
             )
 
 
 def _client_of(folder: Path) -> AdminClient | None:
-    stated = own_node.stated(str(folder / ENVIRONMENT))
-    admin, token = map(stated.get, own_node.PLACES)
+    """Return a client for the node that the environment file in `folder` names, if it does."""
+    variables = own_node.stated(str(folder / ENVIRONMENT))
+    admin, token_file = map(variables.get, own_node.PLACES)
     if admin is None:
         return None
+    # With this, the token and the certificate are only read if those who can write the environment
+    # file may read them too.
     click.get_current_context().meta[own_node.NAMED_IN] = folder / ENVIRONMENT
-    ca = stated.get(own_node.CA)
+    ca = variables.get(own_node.CA)
     tls = with_own_certificate(ClientTls(Path(ca) if ca else None))
-    return AdminClient(admin, token=token and token_in(Path(token)), tls=tls)
+    return AdminClient(admin, token=token_file and token_in(Path(token_file)), tls=tls)

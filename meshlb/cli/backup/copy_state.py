@@ -1,8 +1,11 @@
 """The `--state` file: remembers what each key held at the last copy between Redis and a cluster.
 
-Without it, a key that only one side has could be either new there, or deleted on the other side. It
-is an SQLite database, so that memory stays bounded and an interruption damages nothing. It holds
-the names of keys, which are often session ids, and digests in place of values.
+Without it, a key that only one side has could be either new there, or deleted on the other side.
+The file is an SQLite database, so that memory stays bounded and an interruption damages nothing. It
+holds the names of keys, which are often session ids, and digests in place of values.
+
+One run of the copy is called a pass. The first byte of each key is the number of its Redis
+database.
 """
 
 import hashlib
@@ -19,9 +22,10 @@ from meshlb.redis.protocol.patterns import compiled
 from meshlb.wire.backup import DATABASES, PAGE_KEYS, SavedValue
 
 APPLICATION_ID: Final = int.from_bytes(b"mlb1")
+"""The number in SQLite's file header that marks a database as a state file of meshlb."""
 
 SAMPLE_KEYS: Final = 50
-"""The number of keys per database that are re-read during a pass, to notice if it is emptied."""
+"""The number of keys per Redis database that a pass re-reads, to notice if it is emptied."""
 
 _SCHEMA: Final = f"""
 BEGIN EXCLUSIVE;
@@ -34,13 +38,20 @@ CREATE TABLE IF NOT EXISTS cluster (digest);
 CREATE TEMPORARY TABLE seen (key PRIMARY KEY) WITHOUT ROWID;
 COMMIT;
 """
+"""The tables of the file.
+
+`copied` has the version of each key at its last copy, and `pending` the writes that are under way.
+`server` and `cluster` identify the two sides of the last pass. `seen` has the keys that the source
+has listed in this pass.
+"""
 
 
 class KeyVersion(NamedTuple):
-    """What a key held on one side at some time; without a digest, it did not exist."""
+    """The content and expiry of a key on one side; an empty digest means that it did not exist."""
 
     digest: bytes = b""
     expires_at_ms: int = 0
+    """The expiry time on the cluster's clock; 0 means never."""
     is_deleted: bool = False
     """Whether the other side is known to have deleted the key, rather than let it expire."""
 
@@ -55,42 +66,62 @@ class RedisRun(NamedTuple):
 
     run_id: bytes = b""
     ahead_ms: int = 0
-    """How far its clock is ahead of the cluster's."""
+    """How far the clock of Redis is ahead of the cluster's."""
 
 
 class CopyState:
-    """Stores the version that each key had when it was last copied; raises `sqlite3.Error`."""
+    """An open state file, with the version that each key had when it was last copied.
+
+    Its methods may raise `sqlite3.Error`.
+    """
 
     def __init__(self, path: Path, database: int | None, patterns: Sequence[str] = ()) -> None:
-        """Open or create the file, and lock it; `database` and `patterns` choose the keys."""
-        self._patterns = tuple((it, compiled(os.fsencode(it))) for it in patterns or ("*",))
+        """Open or create the file, and lock it.
+
+        Args:
+            path: the state file.
+            database: the only Redis database to copy; None for all.
+            patterns: the glob patterns of `--match`; without any, all keys are copied.
+        """
+        self._patterns = tuple(
+            (pattern, compiled(os.fsencode(pattern))) for pattern in patterns or ("*",)
+        )
         self.unmatched = frozenset(patterns)
         """The `--match` patterns that have matched no key so far."""
+
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-        found = os.fstat(descriptor)
+        file_stat = os.fstat(descriptor)
         os.close(descriptor)
-        if not stat.S_ISREG(found.st_mode) or found.st_mode & 0o077 or found.st_uid != os.geteuid():
+        if (
+            not stat.S_ISREG(file_stat.st_mode)
+            or file_stat.st_mode & 0o077
+            or file_stat.st_uid != os.geteuid()
+        ):
             raise CommandUsageError(
                 f"{path} will hold session ids, so it must be a file of yours with mode 600"
             )
+
+        # With `timeout=0`, fail at once if another copy holds the lock.
         self._db = sqlite3.connect(path.absolute(), timeout=0)
         with ExitStack() as on_error:
             on_error.callback(self._db.close)
             self._db.execute("PRAGMA locking_mode = EXCLUSIVE")
-            (application,) = self._db.execute("PRAGMA application_id").fetchone()
-            if found.st_size and application != APPLICATION_ID:
+            (application_id,) = self._db.execute("PRAGMA application_id").fetchone()
+            if file_stat.st_size and application_id != APPLICATION_ID:
                 raise CommandUsageError(
                     f"{path} is not a state file of meshlb; choose another name"
                 )
             self._db.executescript(_SCHEMA)
             self._db.create_function("is_chosen", 1, self.is_chosen)
             on_error.pop_all()
+
         self.prefix = b"" if database is None else bytes([database])
         self.databases = range(DATABASES) if database is None else range(database, database + 1)
 
     def is_chosen(self, key: bytes) -> bool:
         """Return whether this pass deals with `key`; it neither copies nor deletes other keys."""
         patterns = self._patterns if key.startswith(self.prefix) else ()
+        # Match from offset 1, after the number of the database.
         matching = {text for text, pattern in patterns if pattern.fullmatch(key, 1)}
         self.unmatched -= matching
         return bool(matching)
@@ -107,7 +138,7 @@ class CopyState:
         return RedisRun(*row) if row else server
 
     def swap_cluster(self, name: str, fingerprint: str) -> bool:
-        """Note the cluster of this pass, and return whether the last pass had another one."""
+        """Record this pass's cluster, and return whether the previous pass had a different one."""
         digest = hashlib.blake2b((fingerprint + name).encode(), person=b"meshlb copy").digest()
         row = self._db.execute("SELECT * FROM cluster").fetchone()
         self._db.execute("DELETE FROM cluster")
@@ -115,12 +146,12 @@ class CopyState:
         return row not in (None, (digest,))
 
     def get(self, key: bytes) -> KeyVersion:
-        """Return what is remembered of `key`."""
+        """Return the version of `key` at its last copy; its digest is empty if there is none."""
         row = self._db.execute("SELECT * FROM copied WHERE key = ?", (key,)).fetchone()
         return KeyVersion(*row[1:]) if row else KeyVersion()
 
     def put(self, key: bytes, version: KeyVersion) -> None:
-        """Remember a version, or forget `key` if it does not exist."""
+        """Remember `version` for `key`. A version with an empty digest forgets the key."""
         if version.digest:
             row = key, version.digest, _storable(version.expires_at_ms), version.is_deleted
             self._db.execute("REPLACE INTO copied VALUES (?, ?, ?, ?)", row)
@@ -128,8 +159,14 @@ class CopyState:
             self._db.execute("DELETE FROM copied WHERE key = ?", (key,))
 
     def commit(self, pending: Iterable[SavedValue] = (), target: str = "") -> None:
-        """Save all changes, and the values that are about to be written to `target`."""
-        rows = ((it.key, it.digest, _storable(it.expires_at_ms), target) for it in pending)
+        """Save all changes, and replace the list of pending writes.
+
+        `pending` are the values that are about to be written to the store named `target`. If the
+        copy is interrupted, the next pass checks which of them have arrived.
+        """
+        rows = (
+            (value.key, value.digest, _storable(value.expires_at_ms), target) for value in pending
+        )
         self._db.execute("DELETE FROM pending")
         self._db.executemany("INSERT INTO pending VALUES (?, ?, ?, ?)", rows)
         self._db.commit()
@@ -140,33 +177,38 @@ class CopyState:
         return {row[0]: KeyVersion(*row[1:3]) for row in rows}
 
     def see(self, keys: Iterable[bytes]) -> None:
-        """Note that the source has listed `keys`."""
+        """Record that the source has listed `keys` in this pass."""
+        # `zip` wraps each key in a tuple.
         self._db.executemany("INSERT OR IGNORE INTO seen VALUES (?)", zip(keys))
 
     def seen(self) -> Iterator[list[bytes]]:
-        """Yield the listed keys in sorted pages.
+        """Yield the keys that the source has listed, in sorted pages.
 
-        Copied in Redis's random order, each key would rewrite a separate disk page on every node.
+        If they were copied in Redis's random order, each key would rewrite a separate disk page on
+        every node.
         """
-        query, after = "SELECT key FROM seen WHERE key > ? ORDER BY key LIMIT ?", b""
-        while page := [key for (key,) in self._db.execute(query, (after, PAGE_KEYS))]:
+        query = "SELECT key FROM seen WHERE key > ? ORDER BY key LIMIT ?"
+        last_key = b""
+        while page := [key for (key,) in self._db.execute(query, (last_key, PAGE_KEYS))]:
             yield page
-            after = page[-1]
+            last_key = page[-1]
 
     def unseen(self) -> Iterator[list[bytes]]:
-        """Yield in pages the remembered keys that the source has not listed."""
+        """Yield in pages the keys that were copied before, but that the source no longer lists."""
         start = self.prefix
-        last = self.databases[-1]
-        while page := self._keys(start, last, "key NOT IN seen ORDER BY key", PAGE_KEYS):
+        last_database = self.databases[-1]
+        while page := self._keys(start, last_database, "key NOT IN seen ORDER BY key", PAGE_KEYS):
             yield page
-            start = page[-1] + b"\0"
+            start = page[-1] + b"\0"  # The smallest possible key after the last one.
 
     def sample(self, database: int, now_ms: int) -> list[bytes]:
-        """Return some random keys that both sides have, unless clients have deleted them."""
+        """Return random copied keys that both sides should still have, unless they were deleted."""
+        # An expiry time of 0 means never.
         alive = f"NOT is_deleted AND expires_at_ms NOT BETWEEN 1 AND {now_ms:d}"
         return self._keys(bytes([database]), database, f"{alive} ORDER BY random()", SAMPLE_KEYS)
 
     def _keys(self, start: bytes, last_database: int, clause: str, limit: int) -> list[bytes]:
+        """Return selected keys from `start` to the end of `last_database` that fulfil `clause`."""
         clause = f"is_chosen(key) AND {clause}"
         query = f"SELECT key FROM copied WHERE key >= ? AND key < ? AND {clause} LIMIT ?"
         rows = self._db.execute(query, (start, bytes([last_database + 1]), limit))
@@ -174,4 +216,5 @@ class CopyState:
 
 
 def _storable(at_ms: int) -> int:
+    """Limit a time to the largest integer that SQLite can store."""
     return min(at_ms, 2**63 - 1)

@@ -1,14 +1,15 @@
-"""Copies keys between Redis and a cluster while clients use both; each run is one *pass*.
+"""Copies keys between Redis and a cluster while clients use both. One run is called a pass.
 
-It is a three-way merge. The *base* of a key is the version that the previous pass, in either
-direction, read at its source. Any change at the source, including a deletion or a new lifetime, is
-copied unless the target has changed too. For example, a copied session that a logout has since
-deleted at the target stays deleted. Writes are conditional, so they cannot undo a client's write.
+The copy is a three-way merge, as in git. The base of a key is the version that the previous pass,
+in either direction, read at its source. Any change at the source, including a deletion or a new
+lifetime, is copied unless the target has changed too. For example, a copied session that a logout
+has since deleted at the target stays deleted. Writes are conditional, so they cannot undo a
+client's write.
 
 A key that was renewed at the source, and has expired at the target, is copied again. If a pass is
-killed or loses its connection, the next may undo a logout among its last thousand keys. Keys that
-Redis has evicted count as deleted, and so do the stream entries that meshlb removes after a day.
-Lifetimes of single hash fields are not copied.
+killed or loses its connection, the next pass may undo a logout among its last thousand keys. Keys
+that Redis has evicted count as deleted, and so do the stream entries that meshlb removes after a
+day. Lifetimes of single hash fields are not copied.
 """
 
 import math
@@ -32,14 +33,17 @@ MISSING_KEYS_MIN: Final = 3
 """A database seems emptied only if this many sampled keys are missing; fewer may be logouts."""
 
 CLOCK_JUMP_MS_MAX: Final = 60_000
-"""If two clocks move further apart between passes, expired keys may look like deleted ones."""
+"""The most by which the clocks of Redis and the cluster may drift apart between two passes.
+
+After a larger jump, expired keys may look like deleted ones.
+"""
 
 FREE_SHARE_MAX: Final = 0.9
-"""The part of the cluster's free room that a pass may take; clients need the rest meanwhile."""
+"""The share of the cluster's free space that a pass may take; clients need the rest."""
 
 
 class ValueStore(Protocol):
-    """One side of a copy. Each key begins with the number of its database."""
+    """One side of a copy. The first byte of each key is the number of its Redis database."""
 
     name: str
 
@@ -53,34 +57,44 @@ class ValueStore(Protocol):
         """Yield a value for each of `keys`, in pages of a bounded size."""
 
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
-        """Carry out each write atomically, and return its `CopyOutcome` or its fault."""
+        """Carry out each write atomically; return a `CopyOutcome` or an error message for each."""
 
 
 def merge(
     base: KeyVersion, source: KeyVersion, target: KeyVersion, now_ms: int
 ) -> tuple[KeyVersion, KeyVersion]:
-    """Return what the target has to hold, and the next base."""
+    """Merge one key, and return the version that the target should hold, and the next base.
+
+    A version with an empty digest means that the key does not exist.
+    """
     # A key that is missing after its base's expiry time has probably expired, and was not deleted.
     may_have_expired = not base.is_deleted and 0 < base.expires_at_ms <= now_ms + JITTER_MS
-    if not source.digest:
+
+    if not source.digest:  # The key is missing at the source.
         if may_have_expired or not target.digest:
-            return target, source
+            return target, source  # There is no deletion to copy.
         if target.digest == base.digest:
-            return source, source
-        return target, base._replace(is_deleted=True)
-    if not target.digest:
+            return source, source  # Copy the deletion.
+        return target, base._replace(is_deleted=True)  # A client has changed it at the target.
+
+    if not target.digest:  # The key is missing at the target.
         if may_have_expired or not base.digest:
-            return source, source
-        return target, source._replace(is_deleted=True)
+            return source, source  # It was renewed at the source, or is new.
+        return target, source._replace(is_deleted=True)  # A client has deleted it at the target.
+
     if target.digest not in (base.digest, source.digest):
-        return target, source
+        return target, source  # A client has changed the content at the target.
     if _end_together(target, base):
-        return source, source
+        return source, source  # The target's expiry is unchanged too.
+
+    # The source's content is copied, but the target has a new expiry. That stays, unless the target
+    # has extended the lifetime and the source has changed it too: then the later expiry wins.
     is_shortened = _end(target) < _end(base)
-    lifetime = (
-        target if is_shortened or _end_together(source, base) else max(source, target, key=_end)
-    )
-    return source._replace(expires_at_ms=lifetime.expires_at_ms), source
+    if is_shortened or _end_together(source, base):
+        expiry_winner = target
+    else:
+        expiry_winner = max(source, target, key=_end)
+    return source._replace(expires_at_ms=expiry_winner.expires_at_ms), source
 
 
 def _end(version: KeyVersion) -> float:
@@ -95,13 +109,17 @@ def _is_same(one: KeyVersion, other: KeyVersion) -> bool:
     return one.digest == other.digest and _end_together(one, other)
 
 
-def check_servers(before: RedisRun, now: RedisRun, *, is_other_cluster: bool) -> None:
-    """Refuse if a restart, another server or a clock jump could be mistaken for client writes."""
+def check_servers(before: RedisRun, current: RedisRun, *, is_other_cluster: bool) -> None:
+    """Raise an error if Redis or the cluster is not the same as in the previous pass.
+
+    The effects of a restart, another server or a clock jump could be mistaken for clients' writes,
+    and be copied.
+    """
     if is_other_cluster:
         raise _doubt("the last pass was with another meshlb cluster")
-    if now.run_id != before.run_id:
+    if current.run_id != before.run_id:
         raise _doubt("since the last pass, Redis has restarted or is another server")
-    if abs(now.ahead_ms - before.ahead_ms) > CLOCK_JUMP_MS_MAX:
+    if abs(current.ahead_ms - before.ahead_ms) > CLOCK_JUMP_MS_MAX:
         raise _doubt("since the last pass, the clock of Redis or of meshlb has jumped")
 
 
@@ -113,7 +131,7 @@ def _doubt(reason: str) -> click.ClickException:
 
 
 class CopyPass:
-    """Copies what has changed at `source` since the last pass."""
+    """One pass, which copies to `target` what has changed at `source` since the previous pass."""
 
     def __init__(
         self, source: ValueStore, target: ValueStore, state: CopyState, now_ms: Callable[[], int]
@@ -123,9 +141,14 @@ class CopyPass:
         self._state = state
         self._now_ms = now_ms
         self._samples: dict[int, dict[bytes, KeyVersion]] = {}
+        """For each database, some keys that were copied before, with their base versions."""
 
     def check_sides(self) -> None:
-        """Refuse, now and during `run`, if a database seems emptied or replaced."""
+        """Raise an error if a database seems to have been emptied or replaced on either side.
+
+        Otherwise the loss of its keys would be taken for deletions by clients. `run` repeats the
+        check with the same samples.
+        """
         for database in self._state.databases:
             keys = self._state.sample(database, self._now_ms() + JITTER_MS)
             self._samples[database] = {key: self._state.get(key) for key in keys}
@@ -133,8 +156,10 @@ class CopyPass:
                 self._check_sample(store, database)
 
     def _check_sample(self, store: ValueStore, database: int) -> None:
+        """Raise an error if `store` lacks more than half of the sampled keys of `database`."""
         sample = self._samples.get(database, {})
         soon_ms = self._now_ms() + JITTER_MS
+        # Leave out the keys that may have expired by now.
         keys = [key for key, base in sample.items() if _end(base) > soon_ms]
         missing = sum(map(_is_missing, _values(store, keys)))
         if missing >= MISSING_KEYS_MIN and 2 * missing > len(keys):
@@ -144,22 +169,24 @@ class CopyPass:
             )
 
     def _read(self, store: ValueStore, keys: Sequence[bytes]) -> Iterator[Sequence[SavedValue]]:
+        """Yield the values of `keys` in pages; if one is missing, check for an emptied database."""
         for page in store.read(keys):
             for database in {value.key[0] for value in page if _is_missing(value)}:
                 self._check_sample(store, database)
             yield page
 
     def check_room(self, free_bytes: int) -> None:
-        """Refuse if the changed keys would fill the target, whose clients could then not write."""
+        """Raise an error if the changed keys would fill the target, and block clients' writes."""
         needed_bytes = 0
         for keys in self._source.scan():
-            sizes = {
+            new_sizes = {
                 value.key: _size_bytes(value)
                 for value in _values(self._source, [*filter(self._state.is_chosen, keys)])
                 if value.content and value.digest != self._state.get(value.key).digest
             }
-            for present in _values(self._target, [*sizes]):
-                needed_bytes += max(0, sizes[present.key] - _size_bytes(present))
+            # Count only what exceeds the size that a key already has at the target.
+            for target_value in _values(self._target, [*new_sizes]):
+                needed_bytes += max(0, new_sizes[target_value.key] - _size_bytes(target_value))
             if needed_bytes > FREE_SHARE_MAX * free_bytes:
                 raise click.ClickException(
                     f"the cluster has no room for this copy, which needs at least {needed_bytes:,}"
@@ -170,20 +197,28 @@ class CopyPass:
     def run(self, tally: Tally) -> None:
         """Copy the changed keys, and then the deletions."""
         state = self._state
+
+        # An interrupted pass may have left writes with an unknown outcome. Those that have arrived
+        # become the base, so that they are not taken for clients' writes.
         for store in (self._source, self._target):
             pending = state.pending(store.name)
             for value in _values(store, [*pending]):
                 if not value.fault and _is_same(KeyVersion.of(value), pending[value.key]):
                     state.put(value.key, pending[value.key])
         state.commit()
+
         for listed in self._source.scan():
             state.see(filter(state.is_chosen, listed))
+
+        # The unseen keys were copied before, but are now missing from the source's list.
         for keys in chain(state.seen(), state.unseen()):
             for page in self._read(self._source, keys):
                 with _uninterrupted():
                     self._copy(page, tally)
 
     def _copy(self, page: Sequence[SavedValue], tally: Tally) -> None:
+        """Merge a page of the source's values into the target, and record their new bases."""
+        # For each key that differs from its base, this has the source's value and that base.
         changed: dict[bytes, tuple[SavedValue, KeyVersion]] = {}
         for value in page:
             base = self._state.get(value.key)
@@ -191,23 +226,27 @@ class CopyPass:
                 tally.add_value(value.key, value.fault or CopyOutcome.UNCHANGED)
             else:
                 changed[value.key] = value, base
+
         # A new key is not read at the target: its write succeeds only if it is absent there.
         writes = [ValueWrite(value) for value, base in changed.values() if not base.digest]
-        known = [key for key, (_, base) in changed.items() if base.digest]
-        for present in chain.from_iterable(self._read(self._target, known)):
-            value, base = changed[present.key]
-            target = KeyVersion.of(present)
-            wanted, base = merge(base, KeyVersion.of(value), target, self._now_ms())
-            if present.fault:
-                tally.add_value(value.key, present.fault)
-            elif _is_same(wanted, target):
+        keys_with_base = [key for key, (_, base) in changed.items() if base.digest]
+        for target_value in chain.from_iterable(self._read(self._target, keys_with_base)):
+            value, base = changed[target_value.key]
+            target = KeyVersion.of(target_value)
+            merged, base = merge(base, KeyVersion.of(value), target, self._now_ms())
+            if target_value.fault:
+                tally.add_value(value.key, target_value.fault)
+            elif _is_same(merged, target):  # There is nothing to write.
                 self._state.put(value.key, base)
-                is_equal = present.content == value.content
+                is_equal = target_value.content == value.content
                 tally.add_value(value.key, CopyOutcome.UNCHANGED if is_equal else CopyOutcome.KEPT)
             else:
-                value = value._replace(expires_at_ms=wanted.expires_at_ms)
+                value = value._replace(expires_at_ms=merged.expires_at_ms)
+                # The write succeeds only if the target still has the digest that was just read.
                 writes.append(ValueWrite(value, target.digest))
+
         if writes:
+            # Record the writes as pending first, in case this process is killed.
             self._state.commit((write.value for write in writes), self._target.name)
             for write, outcome in zip(writes, self._target.write(writes), strict=True):
                 value, _ = changed[write.value.key]
@@ -218,12 +257,14 @@ class CopyPass:
 
 
 def _size_bytes(value: SavedValue) -> int:
+    """Return roughly how much space `value` takes in the cluster."""
     if len(value.content) > VALUE_BYTES_MAX and unpack_content(value.content)[0] == "string":
-        return 0  # It will be named and left out.
+        return 0  # The cluster will refuse so long a string, and the summary will name its key.
     return len(value.key) + len(value.content) if value.content else 0
 
 
 def _is_missing(value: SavedValue) -> bool:
+    """Return whether the key does not exist, as opposed to being unreadable."""
     return not (value.content or value.fault)
 
 
@@ -234,21 +275,23 @@ def _values(store: ValueStore, keys: Sequence[bytes]) -> Iterator[SavedValue]:
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
     """Defer the first stop signal until the block ends, so that the state file has all writes."""
-    is_stopped = False
+    is_stop_requested = False
 
-    def delay(*_: object) -> None:
-        nonlocal is_stopped
-        if is_stopped:
-            raise KeyboardInterrupt
-        is_stopped = True
+    def on_signal(*_: object) -> None:
+        nonlocal is_stop_requested
+        if is_stop_requested:
+            raise KeyboardInterrupt  # A second signal stops the command at once.
+        is_stop_requested = True
 
-    stopping = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    numbers = [it for it in stopping if signal.getsignal(it) != signal.SIG_IGN]
-    before = {number: signal.signal(number, delay) for number in numbers}
+    stop_signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    handled_signals = [
+        number for number in stop_signals if signal.getsignal(number) != signal.SIG_IGN
+    ]
+    previous_handlers = {number: signal.signal(number, on_signal) for number in handled_signals}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
-    if is_stopped:
+    if is_stop_requested:
         raise KeyboardInterrupt

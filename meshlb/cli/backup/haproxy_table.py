@@ -1,7 +1,8 @@
-"""`meshlb restore --haproxy-table`: finds the pool and the backends of a table, and sends it.
+"""`meshlb restore --haproxy-table`: imports a dump of an HAProxy stick table into a pool.
 
-Pins get the entries' remaining lifetimes, up to the rule's `ttl`. No pin is replaced, and no
-`unpin` undone. Entries of servers that the pool lacks are left out, with exit code 4.
+Each entry becomes a pin, which is meshlb's stick-table entry. It gets the entry's remaining
+lifetime, up to the `ttl` of the pool's sticky rule. No existing pin is replaced, and no
+`meshlb unpin` is undone. Entries of servers that the pool lacks are left out, with exit code 4.
 """
 
 from collections import Counter
@@ -23,7 +24,10 @@ from meshlb.text.saved_files import text_of
 from meshlb.wire.backup import PAGE_KEYS, ForeignPin, ForeignPins
 
 FILE_BYTES_MAX: Final = 256 << 20
-"""About two million entries, which are all checked in memory first. A larger file is refused."""
+"""The largest dump that is accepted, which is about two million entries.
+
+All entries are checked in memory before any is sent.
+"""
 
 
 def read_table(file: IO[bytes], name: str) -> TableDump:
@@ -45,17 +49,30 @@ def read_table(file: IO[bytes], name: str) -> TableDump:
 def load_table(
     client: AdminClient, table: TableDump, pool: str | None, tally: Tally, *, force: bool
 ) -> None:
-    """Pin the keys of `table` in `pool`; by default in the one with its name, or the only one."""
+    """Pin the keys of `table` in `pool`.
+
+    If `pool` is None, use the pool that has the table's name, or else the only pool.
+    """
     cluster = ClusterStore(client, force=force)
-    pools = {each["name"]: each["backends"] for each in client.ask("/v1/pools")["pools"]}
+    backends_by_pool = {view["name"]: view["backends"] for view in client.ask("/v1/pools")["pools"]}
     if pool is None:
-        pool = label(table.name) if label(table.name) in pools else the_pool(client, None)
-    if pool not in pools:
-        raise CommandUsageError(f"there is no pool {pool}; the node has: {', '.join(pools)}")
+        # `label` turns an HAProxy name into a valid name for meshlb.
+        pool = (
+            label(table.name) if label(table.name) in backends_by_pool else the_pool(client, None)
+        )
+    if pool not in backends_by_pool:
+        raise CommandUsageError(
+            f"there is no pool {pool}; the node has: {', '.join(backends_by_pool)}"
+        )
     if table.missing > 0:
         client.warn(f"the file lacks {table.missing:,} of the entries that HAProxy has counted")
-    backends = {each[key]: each["name"] for key in ("address", "name") for each in pools[pool]}
-    pins = _pins(table, backends, tally)
+
+    backend_names = {
+        backend[field]: backend["name"]
+        for field in ("address", "name")
+        for backend in backends_by_pool[pool]
+    }
+    pins = _pins(table, backend_names, tally)
     cluster.log_restore()
     with tally.progress(len(table.entries)):
         for start in range(0, len(pins), PAGE_KEYS):
@@ -64,21 +81,30 @@ def load_table(
 
 
 def _pins(table: TableDump, backends: Mapping[str, BackendName], tally: Tally) -> list[ForeignPin]:
-    """Return pins for the entries whose server is in `backends`; count the others as failed."""
+    """Return pins for the entries whose server is in `backends`; count the others as failed.
+
+    `backends` maps both the address and the name of each backend to its name.
+    """
     pins = []
-    unknown = Counter[str]()
+    failure_counts = Counter[str]()
     for key, server, server_id, remaining_ms in table.entries:
+        # `server` is a name, or an address (with `srvkey addr`), or empty. If it is empty or an
+        # address that the pool lacks, find the name by the server's id.
         name = server
         if not server or (":" in server and not backends.keys() & {server, label(server)}):
             name = table.server_names.get(server_id) or server
-        # The address goes first, because the import renames backends of pools that share sessions.
-        forms = (table.addresses.get(name, ""), name, name and label(name))
-        if backend := next(filter(None, map(backends.get, forms)), None):
+
+        # Try the address first, because `meshlb import` renames the backends of pools that share
+        # sessions.
+        candidates = (table.addresses.get(name, ""), name, name and label(name))
+        backend = next(filter(None, map(backends.get, candidates)), None)
+        if backend:
             pins.append(ForeignPin(key, backend, remaining_ms))
         elif name:
-            unknown[f"server {name}: the pool has no backend with this name or address"] += 1
+            failure_counts[f"server {name}: the pool has no backend with this name or address"] += 1
         else:
-            unknown[f"server id {server_id}: add the output of `show servers state BACKEND`"] += 1
-    for fault, count in unknown.items():
+            fault = f"server id {server_id}: add the output of `show servers state BACKEND`"
+            failure_counts[fault] += 1
+    for fault, count in failure_counts.items():
         tally.fail("pins", count, fault)
     return pins

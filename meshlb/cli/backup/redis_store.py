@@ -1,6 +1,7 @@
 """A Redis server as the source or the target of a copy.
 
-It needs only ordinary commands, so that it works with hosted servers, and reads from replicas.
+This needs only ordinary commands, so that it works with hosted servers and can read from replicas.
+The first byte of each key is the number of its database, so `key[1:]` is the name in Redis.
 """
 
 import re
@@ -36,7 +37,9 @@ _READ: Final = {
     "list": ("LRANGE", 0, -1),
     "stream": ("XRANGE", "-", "+"),
 }
+"""For each type, the command that reads a whole value, and its arguments after the key."""
 _ADD: Final = {"hash": "HSET", "set": "SADD", "zset": "ZADD", "list": "RPUSH"}
+"""For each type of collection, the command that adds elements."""
 
 Command = tuple[Any, ...]
 
@@ -52,19 +55,22 @@ class RedisStore:
         """Check the URL, without connecting; `now_ms` is the clock of all expiry times."""
         try:
             parts = urlsplit(url)
-            port, path = parts.port or 6379, re.fullmatch(r"/?|/([0-9]|1[0-5])", parts.path)
+            port = parts.port or 6379
+            database_match = re.fullmatch(r"/?|/([0-9]|1[0-5])", parts.path)
             if parts.password is not None:
                 raise CommandUsageError(
                     "other users can read a password in the URL; put it in a --password-file"
                 )
+            # `encode` raises a `ValueError` for a malformed host name.
             is_redis = parts.scheme in ("redis", "rediss") and (parts.hostname or "").encode("idna")
-            if not (is_redis and path) or parts.query or parts.fragment:
+            if not (is_redis and database_match) or parts.query or parts.fragment:
                 raise ValueError
         except ValueError:  # The URL is not shown, as it may hold a password.
             raise CommandUsageError(
                 "expected redis://[USER@]HOST[:PORT][/DATABASE] with a database from 0 to 15, or"
                 " rediss:// for TLS"
             ) from None
+
         options: dict[str, Any] = {"host": parts.hostname, "port": port, "protocol": 2}
         options |= {"socket_timeout": TIMEOUT_S, "socket_connect_timeout": CONNECT_TIMEOUT_S}
         options |= {"username": unquote(parts.username or "") or None, "password": password}
@@ -72,70 +78,83 @@ class RedisStore:
             options |= {"ssl_ca_certs": tls.ca, "ssl_certfile": tls.cert, "ssl_keyfile": tls.key}
             options |= {"ssl_cert_reqs": "required", "ssl_check_hostname": True}
             try:
-                params = allowed_params(is_server=False)
+                tls_params = allowed_params(is_server=False)
             except ValueError as error:
                 raise CommandUsageError(str(error)) from None
-            options |= {"ssl_ciphers": params.ciphers, "ssl_min_version": params.versions[0]}
+            options |= {
+                "ssl_ciphers": tls_params.ciphers,
+                "ssl_min_version": tls_params.versions[0],
+            }
         elif any(tls):
             raise CommandUsageError("--redis-ca, --redis-cert and --redis-key need rediss://")
-        kind: Any = SSLConnection if parts.scheme == "rediss" else Connection
-        self._connection = kind(**options)
+
+        connection_class: Any = SSLConnection if parts.scheme == "rediss" else Connection
+        self._connection = connection_class(**options)
         self._now_ms = now_ms
-        self.database = None if path[1] is None else int(path[1])
+        self.database = None if database_match[1] is None else int(database_match[1])
+        """The database that the URL names; None for all of them."""
         self.sizes: dict[int, int] = {}
         """The number of keys in each database, or only in the one that the URL names."""
         self.memory_bytes = 0
-        """The memory that the whole server uses; 0 if it does not tell."""
+        """The memory that the whole server uses; 0 if its INFO does not say."""
 
     def connect(self) -> RedisRun:
-        """Log in, count the keys, and return which server this is."""
+        """Log in, count the keys, and return the identity of the server."""
         self._ask(("PING",))
         now_ms = self._now_ms()
-        report = b"".join(it for it in self._try([("INFO",)]) if isinstance(it, bytes))
-        if re.search(rb"cluster_enabled:1|_mode:sentinel|master_link_status:down", report):
+        # If the server refuses INFO, the text is empty.
+        info_text = b"".join(reply for reply in self._try([("INFO",)]) if isinstance(reply, bytes))
+        if re.search(rb"cluster_enabled:1|_mode:sentinel|master_link_status:down", info_text):
             raise click.ClickException(
                 "this is a Sentinel, a node of Redis Cluster or a replica without its master, so it"
                 " does not have all keys; name a single master"
             )
-        numbers = {*range(backup.DATABASES), *map(int, re.findall(rb"\ndb(\d+):keys", report))}
-        for number in sorted(numbers) if self.database is None else [self.database]:
-            if self._try([("SELECT", number)]) == [b"OK"]:
-                (self.sizes[number],) = self._ask(("DBSIZE",))
+
+        # Also count the keys of databases that meshlb lacks, so that the summary can report them.
+        databases = {*range(backup.DATABASES), *map(int, re.findall(rb"\ndb(\d+):keys", info_text))}
+        for database in sorted(databases) if self.database is None else [self.database]:
+            if self._try([("SELECT", database)]) == [b"OK"]:
+                (self.sizes[database],) = self._ask(("DBSIZE",))
         if not self.sizes:
-            self._ask(("SELECT", self.database or 0))  # It raises the server's own error.
-        facts = dict(re.findall(rb"\n(\w+):(\w+)", report))
-        used = facts.get(b"used_memory", b"")
-        self.memory_bytes = int(used) if used.isdigit() else 0
-        time_us = facts.get(b"server_time_usec", b"")
-        ahead_ms = int(time_us) // 1_000 - now_ms if time_us.isdigit() else 0
-        return RedisRun(facts.get(b"run_id", b""), ahead_ms)
+            # Every SELECT has failed. Repeat one, to raise the server's own error.
+            self._ask(("SELECT", self.database or 0))
+
+        info_fields = dict(re.findall(rb"\n(\w+):(\w+)", info_text))
+        used_memory = info_fields.get(b"used_memory", b"")
+        self.memory_bytes = int(used_memory) if used_memory.isdigit() else 0
+        time_us = info_fields.get(b"server_time_usec", b"")
+        clock_offset_ms = int(time_us) // 1_000 - now_ms if time_us.isdigit() else 0
+        return RedisRun(info_fields.get(b"run_id", b""), clock_offset_ms)
 
     def close(self) -> None:
         """Disconnect."""
         self._connection.disconnect()
 
     def count(self) -> int:
-        """See `ValueStore`."""
+        """Return how many keys there were when `connect` ran."""
         return sum(self.sizes.values())
 
     def scan(self) -> Iterator[Sequence[bytes]]:
-        """See `ValueStore`."""
-        for number in filter(range(backup.DATABASES).__contains__, self.sizes):
+        """Yield all keys in pages, from the databases that meshlb has too."""
+        for database in filter(range(backup.DATABASES).__contains__, self.sizes):
             cursor = None
             while cursor != b"0":
                 scan = ("SCAN", cursor or 0, "COUNT", backup.PAGE_KEYS)
-                _, (cursor, names) = self._ask(("SELECT", number), scan)
-                yield [bytes([number]) + name for name in dict.fromkeys(names)]
+                _, (cursor, names) = self._ask(("SELECT", database), scan)
+                # SCAN may return a key more than once.
+                yield [bytes([database]) + name for name in dict.fromkeys(names)]
 
     def read(self, keys: Sequence[bytes]) -> Iterator[Sequence[SavedValue]]:
-        """See `ValueStore`."""
-        for number, group in groupby(keys, lambda key: key[0]):
-            some = [*group]
-            self._ask(("SELECT", number))
-            sizes = self._try([("MEMORY", "USAGE", key[1:]) for key in some])
+        """Yield the values of `keys`, in pages whose size is estimated with MEMORY USAGE."""
+        for database, group in groupby(keys, lambda key: key[0]):
+            database_keys = [*group]
+            self._ask(("SELECT", database))
+            sizes = self._try([("MEMORY", "USAGE", key[1:]) for key in database_keys])
+
             page = list[bytes]()
             page_bytes = 0
-            for key, size in zip(some, sizes, strict=True):
+            for key, size in zip(database_keys, sizes, strict=True):
+                # The reply is not a number if the key is gone, or the server refuses the command.
                 size_bytes = size if isinstance(size, int) else 0
                 if size_bytes > backup.CONTENT_BYTES_MAX:
                     yield [SavedValue(key, fault="the value is too large")]
@@ -150,86 +169,128 @@ class RedisStore:
                 yield self._read_page(page)
 
     def _read_page(self, keys: Sequence[bytes]) -> list[SavedValue]:
+        """Read keys of one database, with one pipeline for their types and one for the values."""
         self._ask(("SELECT", keys[0][0]))
-        types = self._try([("TYPE", key[1:]) for key in keys])
-        kinds = [each.decode() if isinstance(each, bytes) else each for each in types]
+        type_replies = self._try([("TYPE", key[1:]) for key in keys])
+        key_types = [
+            reply.decode() if isinstance(reply, bytes) else reply for reply in type_replies
+        ]
+
         commands: list[Command] = []
-        for key, kind in zip(keys, kinds, strict=True):
-            if kind in _READ:
-                commands += [(_READ[kind][0], key[1:], *_READ[kind][1:]), ("PTTL", key[1:])]
+        for key, key_type in zip(keys, key_types, strict=True):
+            if key_type in _READ:
+                commands += [(_READ[key_type][0], key[1:], *_READ[key_type][1:]), ("PTTL", key[1:])]
         now_ms = self._now_ms()
         replies = iter(self._try(commands))
+
         page = []
-        for key, kind in zip(keys, kinds, strict=True):
-            if kind in _READ:
-                page.append(self._saved(key, kind, next(replies), next(replies), now_ms))
-            elif isinstance(kind, ResponseError):
-                page.append(SavedValue(key, fault=str(kind)))
+        for key, key_type in zip(keys, key_types, strict=True):
+            if key_type in _READ:
+                body = next(replies)
+                ttl_ms = next(replies)
+                page.append(self._saved(key, key_type, body, ttl_ms, now_ms))
+            elif isinstance(key_type, ResponseError):
+                page.append(SavedValue(key, fault=str(key_type)))
             else:
-                fault = "" if kind == "none" else f"meshlb lacks the type {kind}"
+                # The type of a key that does not exist is "none".
+                fault = "" if key_type == "none" else f"meshlb lacks the type {key_type}"
                 page.append(SavedValue(key, fault=fault))
         return page
 
-    def _saved(self, key: bytes, kind: str, body: Any, left_ms: Any, now_ms: int) -> SavedValue:
-        if left_ms == -2 or body is None or (body == [] and kind != "stream"):
+    def _saved(self, key: bytes, kind: str, body: Any, ttl_ms: Any, now_ms: int) -> SavedValue:
+        """Convert the replies to a key's read command (`body`) and to PTTL into a `SavedValue`."""
+        # The key has vanished since TYPE: PTTL says -2, or there is no content. Of the collections,
+        # only a stream can exist while it is empty.
+        if ttl_ms == -2 or body is None or (body == [] and kind != "stream"):
             return SavedValue(key)
-        about = self._try([("XINFO", "STREAM", key[1:])])[0] if kind == "stream" else []
-        for reply in (body, left_ms, about):
+
+        stream_info = self._try([("XINFO", "STREAM", key[1:])])[0] if kind == "stream" else []
+        for reply in (body, ttl_ms, stream_info):
             if isinstance(reply, ResponseError):
                 return SavedValue(key, fault=str(reply))
+
         if kind == "hash":
             body = _pairs(body)
         elif kind == "zset":
             body = ((member, float(score)) for member, score in _pairs(body))
         elif kind == "stream":
-            about = dict(_pairs(about))
-            if about[b"groups"]:
+            stream_info = dict(_pairs(stream_info))
+            if stream_info[b"groups"]:
                 return SavedValue(key, fault="meshlb has no consumer groups")
-            body = _id(about[b"last-generated-id"]), [(_id(it), fields) for it, fields in body]
-        expires_at_ms = 0 if left_ms < 0 else now_ms + left_ms
+            body = (
+                _id(stream_info[b"last-generated-id"]),
+                [(_id(entry_id), fields) for entry_id, fields in body],
+            )
+        expires_at_ms = 0 if ttl_ms < 0 else now_ms + ttl_ms  # PTTL says -1 for no expiry.
         return SavedValue(key, backup.pack_content(kind, body), expires_at_ms)
 
     def write(self, writes: Sequence[ValueWrite]) -> Sequence[str]:
-        """See `ValueStore`."""
+        """Carry out the conditional `writes`, and return the outcome or error message of each."""
         groups = groupby(writes, lambda write: write.value.key[0])
         return [outcome for _, group in groups for outcome in self._write([*group])]
 
     def _write(self, writes: Sequence[ValueWrite], tries: int = 1) -> list[str]:
         """Write keys of one database in a transaction; after a WATCH conflict, retry in halves."""
         by_key = {write.value.key: write for write in writes}
-        if (number := writes[0].value.key[0]) not in self.sizes:
-            return [f"Redis has no database {number}"] * len(writes)
-        self._ask(("SELECT", number), ("WATCH", *(key[1:] for key in by_key)))
-        present = chain.from_iterable(self.read([*by_key]))
-        outcomes = {each.key: backup.outcome_of(by_key[each.key], each) for each in present}
-        due = (it.value for key, it in by_key.items() if outcomes[key] in backup.WRITTEN)
+        if (database := writes[0].value.key[0]) not in self.sizes:
+            return [f"Redis has no database {database}"] * len(writes)
+
+        # Compare and swap: WATCH the keys, read them, and write those that have the expected value.
+        self._ask(("SELECT", database), ("WATCH", *(key[1:] for key in by_key)))
+        current_values = chain.from_iterable(self.read([*by_key]))
+        outcomes = {
+            value.key: backup.outcome_of(by_key[value.key], value) for value in current_values
+        }
+        values_to_write = (
+            write.value for key, write in by_key.items() if outcomes[key] in backup.WRITTEN
+        )
         self._ask(("MULTI",))
-        replies = self._ask(*chain.from_iterable(map(self._commands, due)), ("EXEC",))[-1]
+        commands = chain.from_iterable(map(self._commands, values_to_write))
+        replies = self._ask(*commands, ("EXEC",))[-1]
         if replies is not None:
             _checked(replies)
             return [outcomes[key] for key in by_key]
+
+        # EXEC has returned nil, so a client has changed one of the watched keys.
         if half := len(writes) // 2:
             return self._write(writes[:half]) + self._write(writes[half:])
-        return self._write(writes, tries + 1) if tries < TRIES_MAX else ["it changes all the time"]
+        if tries < TRIES_MAX:
+            return self._write(writes, tries + 1)
+        return ["it changes all the time"]
 
     def _commands(self, value: SavedValue) -> Iterator[Command]:
+        """Yield the commands that replace a key with `value`, or delete it if that is empty."""
         name = value.key[1:]
         if not value.content:
             yield "DEL", name
             return
-        kind, body = backup.unpack_content(value.content)
-        yield ("SET", name, body) if kind == "string" else ("DEL", name)
-        if kind == "stream":
-            last, entries = body
-            yield from (("XADD", name, b"%d-%d" % each, *fields) for each, fields in entries)
+
+        key_type, body = backup.unpack_content(value.content)
+        if key_type == "string":
+            yield "SET", name, body
+        else:
+            yield "DEL", name  # A collection is rebuilt from nothing.
+
+        if key_type == "stream":
+            last_id, entries = body
+            yield from (
+                ("XADD", name, b"%d-%d" % entry_id, *fields) for entry_id, fields in entries
+            )
             if not entries:
+                # Create an empty stream, by adding an entry and trimming it away.
                 yield "XADD", name, "MAXLEN", 0, "0-1", "", ""
-            yield "XSETID", name, b"%d-%d" % last
-        for start in range(0, len(body) if kind in _ADD else 0, ARGUMENTS_MAX):
-            some = body[start : start + ARGUMENTS_MAX]
-            if kind in ("hash", "zset"):
-                some = chain.from_iterable(some if kind == "hash" else map(reversed, some))
-            yield _ADD[kind], name, *some
+            yield "XSETID", name, b"%d-%d" % last_id
+
+        element_count = len(body) if key_type in _ADD else 0
+        for start in range(0, element_count, ARGUMENTS_MAX):
+            elements = body[start : start + ARGUMENTS_MAX]
+            if key_type in ("hash", "zset"):
+                # Flatten the pairs. ZADD takes the score before the member.
+                elements = chain.from_iterable(
+                    elements if key_type == "hash" else map(reversed, elements)
+                )
+            yield _ADD[key_type], name, *elements
+
         if value.expires_at_ms:
             yield "PEXPIRE", name, min(value.expires_at_ms - self._now_ms(), 2**62)
 
@@ -238,7 +299,7 @@ class RedisStore:
         return _checked(self._try(commands))
 
     def _try(self, commands: Sequence[Command]) -> list[Any]:
-        """Return the replies to a pipeline, including errors."""
+        """Return the replies to a pipeline; an error is returned in its place instead of raised."""
         self._connection.send_packed_command(self._connection.pack_commands(commands))
         replies = []
         for _ in commands:
@@ -261,4 +322,5 @@ def _pairs(items: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
 
 
 def _id(text: bytes) -> tuple[int, ...]:
+    """Return the two numbers of a stream id such as `1526919030474-55`."""
     return tuple(map(int, text.split(b"-")))

@@ -13,16 +13,20 @@ from meshlb.cli.exit_codes import IncompleteChangeError, echo
 from meshlb.wire.backup import CopyOutcome
 
 FAULTS_MAX: Final = 20
-"""The faults that are named; further ones are only counted."""
+"""The most errors that the summary lists; further ones are only counted."""
 
 NAME_BYTES_SHOWN: Final = 16
-"""Enough of a key to find it, but not a whole session id."""
+"""The bytes of a key that are printed: enough to find it, but not a whole session id."""
 
 _OUTCOMES: Final = frozenset(CopyOutcome)
 
 
 class Tally:
-    """The number of overrides (`orders`), pins and values for each outcome."""
+    """Counts of outcomes, such as "copied" or "failed", for each category of things in a copy.
+
+    The categories are "pins", "values" (Redis keys), "files" and "orders" (overrides, such as
+    drains).
+    """
 
     def __init__(self) -> None:
         self._counts = defaultdict[str, Counter[str]](Counter)
@@ -41,7 +45,7 @@ class Tally:
 
     @contextmanager
     def progress(self, total: int) -> Iterator[None]:
-        """Show a bar during the block, if stderr is a terminal."""
+        """Show a progress bar during the block, if stderr is a terminal."""
         self._bar.update(self._task, total=total)
         if self._bar.console.is_terminal:
             with self._bar:
@@ -50,41 +54,49 @@ class Tally:
             yield
 
     def add(self, subject: str, counts: Mapping[str, int]) -> None:
-        """Count outcomes."""
+        """Add the count for each outcome to `subject`, and advance the progress bar."""
         self._counts[subject].update(counts)
         self._bar.advance(self._task, sum(counts.values()))
 
-    def total(self, subject: str) -> int:
-        """Return the sum of all outcomes."""
-        return self._counts[subject].total()
+    def total(self, category: str) -> int:
+        """Return the sum of the counts of all outcomes for `category`."""
+        return self._counts[category].total()
 
-    def fail(self, subject: str, count: int, fault: str) -> None:
-        """Count things that are left out."""
-        self.add(subject, {"failed": count})
+    def fail(self, category: str, count: int, fault: str) -> None:
+        """Count `count` items as failed, and keep the error message `fault` for the summary."""
+        self.add(category, {"failed": count})
         if len(self._faults) < FAULTS_MAX:
             self._faults.append(fault)
 
     def remark(self, line: str, **fields: object) -> None:
-        """Add a line to the summary, or `fields` to its JSON."""
+        """Add `line` to the summary as text, and `fields` to the summary as JSON."""
         self._remarks.append(line)
         self._fields |= fields
 
     def add_value(self, key: bytes, outcome: str) -> bool:
-        """Count a key's outcome. Any text but a `CopyOutcome` is a fault, and returns False."""
+        """Count the outcome for a Redis key, and return whether it is a success.
+
+        An `outcome` that is not a `CopyOutcome` is an error message.
+        """
         if outcome in _OUTCOMES:
             self.add("values", {outcome: 1})
             return True
-        name = repr(key[1:][:NAME_BYTES_SHOWN])[1:] + "…" * (len(key) > NAME_BYTES_SHOWN + 1)
-        place = f"key {name} in database {int.from_bytes(key[:1])}"
-        self.fail("values", 1, f"{place}: {outcome.removeprefix('ERR ')}")
+
+        # The first byte of a key is its database. `[1:]` after `repr` removes the `b` of b'…'.
+        ellipsis = "…" if len(key) > NAME_BYTES_SHOWN + 1 else ""
+        name = repr(key[1:][:NAME_BYTES_SHOWN])[1:] + ellipsis
+        key_description = f"key {name} in database {int.from_bytes(key[:1])}"
+        self.fail("values", 1, f"{key_description}: {outcome.removeprefix('ERR ')}")
         return False
 
     def report(self, *, as_json: bool, err: bool = False) -> None:
         """Print the summary; raise `IncompleteChangeError` if anything was left out."""
-        counts = {subject: +each for subject, each in self._counts.items() if +each}
+        # A unary plus removes the zero counts from a `Counter`.
+        counts = {category: +outcomes for category, outcomes in self._counts.items() if +outcomes}
         lines = [
-            f"{subject}: " + ", ".join(f"{n:,} {outcome}" for outcome, n in sorted(each.items()))
-            for subject, each in counts.items()
+            f"{category}: "
+            + ", ".join(f"{n:,} {outcome}" for outcome, n in sorted(outcomes.items()))
+            for category, outcomes in counts.items()
         ]
         lines = [*(lines or ["there was nothing to copy"]), *self._remarks]
         if as_json:

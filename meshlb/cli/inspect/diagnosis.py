@@ -1,7 +1,8 @@
-"""The checks of `meshlb doctor` on the machine of a node, each with its remedy.
+"""The checks that `meshlb doctor` makes on the machine of a node.
 
-The checks read the configuration, `/proc`, the disk and the running node's status. They connect
-only to members that the configuration names. Checks that a node also makes, such as for expiring
+Each check yields findings, that is, problems, and the command prints each with a remedy. The checks
+read the configuration, `/proc`, the disk and the running node's status. They connect only to
+members that the configuration names. Checks that a node also makes, such as for expiring
 certificates, reuse its rules in `meshlb.monitoring.rules`.
 """
 
@@ -41,43 +42,44 @@ from meshlb.text.name_lists import some
 from meshlb.views import KeyView, MemberView, StatusView
 
 OTHER_FILES: Final = 1_000
-"""Open files that a node needs in addition to those of its clients."""
+"""The file descriptors that a node needs in addition to those for its clients."""
 
 SLOW_FLUSH_S: Final = 0.02
-"""A slower flush is reported, because each write of a session waits for a majority of disks."""
+"""The time above which a flush is reported; session writes wait for a majority of disks."""
 
 FLUSHES: Final = 5
+"""The number of test writes whose median is taken."""
 
 REMEDIES: Final = {
     "backends_down": "start it, or correct its address or the `health` of its pool",
     "limits_reached": "stay below this limit; `meshlb options` shows which limits can be raised",
     "majority": "start the other nodes; see `meshlb members`",
 }
-"""What to do about some kinds of findings; the manual has the others."""
+"""The remedies for some kinds of findings; the manual has the others."""
 
 ALSO_IF_MUTED: Final = frozenset(("backends_down", "limits_reached", "majority"))
 """The kinds reported for this node even if muted, because scripts rely on the exit code."""
 
 ADVICE: Final = "advice"
-"""The kind of the findings that only this command makes. Their detail is their remedy."""
+"""The kind of the findings that only this command makes. Their `detail` is their remedy."""
 
 CONNECT_S: Final = 2.0
 
 CLOCK_OFF_S: Final = 2.0
-"""The clock difference between members that is reported; synchronised clocks are far closer."""
+"""The clock difference between members that is reported; synchronised clocks differ far less."""
 
 _UNSYNCHRONISED: Final = 5
-"""TIME_ERROR of adjtimex(2)."""
+"""The result TIME_ERROR of adjtimex(2), which means that the clock is not synchronised."""
 
 _TIMEX_BYTES: Final = 256
-"""More than the size of the structure that adjtimex takes."""
+"""A size that is larger than the `struct timex` which adjtimex takes."""
 
 IN_MEMORY: Final = frozenset({"tmpfs", "ramfs"})
 REMOTE: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p"})
 
 
 class NodeAnswers(NamedTuple):
-    """The admin API's responses of the running node; all are empty if none runs."""
+    """The responses of the running node's admin API; all are empty if no node runs."""
 
     status: StatusView = decode(StatusView, {})
     findings: Sequence[Finding] = ()
@@ -85,35 +87,45 @@ class NodeAnswers(NamedTuple):
     keys: Sequence[KeyView] = ()
 
 
-def findings(settings: Settings, config: Path, answers: NodeAnswers) -> Iterator[Finding]:
+def findings(settings: Settings, config: Path, responses: NodeAnswers) -> Iterator[Finding]:
     """Yield the findings of all checks."""
-    yield from reported(answers)
-    yield from by_rules(settings, answers)
-    yield from compiled_part(answers.status)
-    yield from hidden_openssl(settings, answers.status)
+    yield from reported(responses)
+    yield from by_rules(settings, responses)
+    yield from compiled_part(responses.status)
+    yield from hidden_openssl(settings, responses.status)
     yield from libraries(settings)
     for warning in (*advice.warnings(settings), *advice.exposed_secrets(settings, config)):
         yield problem(warning, "change the configuration, then run `meshlb reload`")
     for warning in advice.refused_certificates(settings):
         yield problem(warning, "replace the file, then run `meshlb reload`")
-    if answers.status.pid or not is_service(config):  # A service has its own limits.
-        yield from open_files(settings, answers.status.pid or None)
+
+    # If a service is not running, the limit of this process says nothing about its limit.
+    if responses.status.pid or not is_service(config):
+        yield from open_files(settings, responses.status.pid or None)
     if settings.node.data_dir is not None:
         yield from disk(settings.node.data_dir)
     yield from clock()
-    yield from secrets(settings, config, answers.keys)
-    alive = {each.name for each in answers.members if each.state == "alive"}
-    if len(alive) <= 1 or not alive.issuperset(answers.status.voters or [""]):
-        yield from members(settings)  # Otherwise these addresses are of former machines.
-    if answers.status.cost_of_leaving and any(each.state == "dead" for each in answers.members):
+    yield from secrets(settings, config, responses.keys)
+
+    # If the node has peers and all voters are alive, an unreachable `join` address is just that of
+    # a former machine. `[""]` makes the test fail if no voters are known.
+    alive = {member.name for member in responses.members if member.state == "alive"}
+    are_all_voters_alive = alive.issuperset(responses.status.voters or [""])
+    if len(alive) <= 1 or not are_all_voters_alive:
+        yield from members(settings)
+
+    # `cost_of_leaving` says what the other members could not do if this node stopped.
+    if responses.status.cost_of_leaving and any(
+        member.state == "dead" for member in responses.members
+    ):
         yield problem(
-            answers.status.cost_of_leaving, "start the dead members; see `meshlb members`"
+            responses.status.cost_of_leaving, "start the dead members; see `meshlb members`"
         )
 
 
-def problem(trouble: str, remedy: str) -> Finding:
+def problem(description: str, remedy: str) -> Finding:
     """Return a finding that only `meshlb doctor` makes, with its remedy."""
-    return Finding(WARNING, ADVICE, Wording(trouble, remedy))
+    return Finding(WARNING, ADVICE, Wording(description, remedy))
 
 
 def described(finding: Finding, status: StatusView) -> dict[str, str]:
@@ -126,48 +138,77 @@ def described(finding: Finding, status: StatusView) -> dict[str, str]:
     }
 
 
-def reported(answers: NodeAnswers) -> Iterator[Finding]:
-    """Yield the findings of the cluster, and the faults at this node that raise no alarm."""
-    status = answers.status
+def reported(responses: NodeAnswers) -> Iterator[Finding]:
+    """Yield the cluster's findings, and the faults in this node's status that raise no alarm."""
+    status = responses.status
 
-    def is_here(finding: Finding) -> bool:
+    def concerns_this_node(finding: Finding) -> bool:
         return not finding.incident.nodes or status.node in finding.incident.nodes
 
-    for sentence in status.unserved:
-        yield problem(sentence, "see `meshlb status`, and the log of the node")
-    for sentence in status.unserved_pools.values():
-        yield problem(sentence, "see `meshlb pools`, and start or fix its backends")
-    muted = (each for each in health.muted(status) if each.kind in ALSO_IF_MUTED and is_here(each))
-    found = [each for each in (*answers.findings, *muted) if each.kind != "not_ready"]  # Intended.
-    yield from (each for each in found if not (each.kind == "not_served" and is_here(each)))
-    named = {each.about.get("pool") for each in found if each.kind == "backends_down"}
-    for pool, names in status.backends_down.items():
-        if pool not in named:
-            trouble = f"pool {pool} has backends that are down: {some(names)}"
-            yield problem(trouble, REMEDIES["backends_down"])
+    for message in status.unserved:
+        yield problem(message, "see `meshlb status`, and the log of the node")
+    for message in status.unserved_pools.values():
+        yield problem(message, "see `meshlb pools`, and start or fix its backends")
+
+    muted = (
+        finding
+        for finding in health.muted(status)
+        if finding.kind in ALSO_IF_MUTED and concerns_this_node(finding)
+    )
+    # "not_ready" is no fault: it means that a node is starting, stopping or drained.
+    relevant = [finding for finding in (*responses.findings, *muted) if finding.kind != "not_ready"]
+    # The messages above have already said which clients this node does not serve.
+    yield from (
+        finding
+        for finding in relevant
+        if not (finding.kind == "not_served" and concerns_this_node(finding))
+    )
+
+    reported_pools = {
+        finding.about.get("pool") for finding in relevant if finding.kind == "backends_down"
+    }
+    for pool, backend_names in status.backends_down.items():
+        if pool not in reported_pools:
+            description = f"pool {pool} has backends that are down: {some(backend_names)}"
+            yield problem(description, REMEDIES["backends_down"])
 
 
-def by_rules(settings: Settings, answers: NodeAnswers) -> Iterator[Finding]:
+def by_rules(settings: Settings, responses: NodeAnswers) -> Iterator[Finding]:
     """Apply the monitoring rules to this machine; skip findings that the node has reported."""
-    facts = register.read_facts(settings, register.files_of(settings))
-    today = utc_now()
+    # Reading the certificate files gives their lifetimes, and facts about which CAs are trusted.
+    certificate_facts = register.read_facts(settings, register.files_of(settings))
+    now = utc_now()
     evidence = Evidence(
         decode(StatusView, {}),
-        answers.members,
-        today.timestamp(),
-        certificates=[each for each in facts if isinstance(each, Lifetime)],
-        trust=list(trust_warnings((it for it in facts if not isinstance(it, Lifetime)), today)),
+        responses.members,
+        now.timestamp(),
+        certificates=[fact for fact in certificate_facts if isinstance(fact, Lifetime)],
+        trust=list(
+            trust_warnings(
+                (fact for fact in certificate_facts if not isinstance(fact, Lifetime)), now
+            )
+        ),
     )
-    fills = measure(map(_existing, filter(None, [settings.node.data_dir])), [])
-    near = (of_near_limit(each) for each in map(as_for_doctor, fills) if each.is_near())
-    known = {each.id for each in answers.findings}
-    for each in (*of_certificates(evidence), *of_clocks(evidence, CLOCK_OFF_S), *near):
-        if each.id not in known and not each.after_s:
-            yield each
+
+    # Measure how full the disk of `data_dir` and the kernel's conntrack table are.
+    usages = measure(map(_existing, filter(None, [settings.node.data_dir])), [])
+    near_limit_findings = (
+        of_near_limit(usage) for usage in map(as_for_doctor, usages) if usage.is_near()
+    )
+
+    reported_ids = {finding.id for finding in responses.findings}
+    for finding in (
+        *of_certificates(evidence),
+        *of_clocks(evidence, CLOCK_OFF_S),
+        *near_limit_findings,
+    ):
+        # A finding with `after_s` only counts once it has persisted, which one check cannot show.
+        if finding.id not in reported_ids and not finding.after_s:
+            yield finding
 
 
 def compiled_part(status: StatusView) -> Iterator[Finding]:
-    """Report a node that runs, or would run, without the compiled part."""
+    """Report a node that runs, or would run, without the C extension (the compiled part)."""
     cost = "so requests take about twice the CPU"
     if not native.is_installed():
         yield problem(f"the compiled part is not installed, {cost}", native.HOW_TO_COMPILE)
@@ -182,14 +223,16 @@ def compiled_part(status: StatusView) -> Iterator[Finding]:
 def hidden_openssl(settings: Settings, status: StatusView) -> Iterator[Finding]:
     """Report a node with TLS whose Python does not let it call OpenSSL's functions.
 
-    If no node runs, or one of release 0.2 that does not tell, this command's Python is examined.
+    If no node runs, or it is of release 0.2 and does not report this, examine this command's
+    Python.
     """
-    serves_tls = any(each.tls is not None for each in settings.listeners)
-    reported = status.openssl
-    reason = reported.reason if reported else openssl.why_unavailable()
-    if not reason or not (serves_tls or any(each.tls for each in settings.pools.values())):
+    serves_tls = any(listener.tls is not None for listener in settings.listeners)
+    node_openssl = status.openssl
+    reason = node_openssl.reason if node_openssl else openssl.why_unavailable()
+    if not reason or not (serves_tls or any(pool.tls for pool in settings.pools.values())):
         return
-    python = "the node's Python" if reported else f"this Python ({sys.executable})"
+
+    python = "the node's Python" if node_openssl else f"this Python ({sys.executable})"
     cost = "requests over TLS are not handled in C and take three to five times the CPU"
     if serves_tls:
         cost += ", and TLS sessions resume only where they began"
@@ -203,7 +246,7 @@ def hidden_openssl(settings: Settings, status: StatusView) -> Iterator[Finding]:
 def libraries(settings: Settings) -> Iterator[Finding]:
     """Report missing compression libraries, without which `compress` takes more CPU."""
     missing = [name for name in ("zstandard", "isal") if find_spec(name) is None]
-    if missing and any(each.compress for each in settings.listeners):
+    if missing and any(listener.compress for listener in settings.listeners):
         yield problem(
             f"`compress` takes more CPU than necessary without {' and '.join(missing)}",
             f"run `pip install {' '.join(missing)}`, then `meshlb upgrade`",
@@ -213,15 +256,16 @@ def libraries(settings: Settings) -> Iterator[Finding]:
 def open_files(
     settings: Settings, pid: int | None, proc: Path = Path("/proc")
 ) -> Iterator[Finding]:
-    """Report a limit on open files, of the node or else of this process, that is too low."""
+    """Report if the node `pid`, or else this process, may not open enough files."""
+    # Each client needs a descriptor for itself, and one for its backend connection.
     needed = OTHER_FILES + 2 * sum(listener.max_connections for listener in settings.listeners)
-    allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # The hard limit.
     with contextlib.suppress(OSError, ValueError, IndexError):
         for line in (proc / str(pid) / "limits").read_text().splitlines():
             if line.startswith("Max open files"):
                 hard_limit = line.split()[4]
                 allowed = resource.RLIM_INFINITY if hard_limit == "unlimited" else int(hard_limit)
-    if 0 <= allowed < needed:
+    if 0 <= allowed < needed:  # RLIM_INFINITY is negative.
         yield problem(
             f"the node may open {allowed:,} files, but needs {needed:,} when all listeners reach"
             " `max_connections`",
@@ -231,59 +275,67 @@ def open_files(
 
 def disk(folder: Path, mounts: Path = Path("/proc/mounts")) -> Iterator[Finding]:
     """Report a data directory that is volatile, remote or slow."""
-    there = _existing(folder)
-    kind = file_system(there, mounts)
-    if kind in IN_MEMORY:
+    existing_folder = _existing(folder)
+    fs_type = file_system(existing_folder, mounts)
+    if fs_type in IN_MEMORY:
         yield problem(
-            f"{folder} is in memory ({kind}): a restart of the machine loses it",
+            f"{folder} is in memory ({fs_type}): a restart of the machine loses it",
             "put `data_dir` on a disk",
         )
-    if kind in REMOTE:
+    if fs_type in REMOTE:
         yield problem(
-            f"{folder} is on a network file system ({kind}), whose locks are not reliable",
+            f"{folder} is on a network file system ({fs_type}), whose locks are not reliable",
             "put `data_dir` on a local disk",
         )
-    with contextlib.suppress(OSError):  # Only the node may write there.
-        took_s = flush_s(there)
-        if took_s > SLOW_FLUSH_S:
+    with contextlib.suppress(OSError):  # Perhaps only the node's user may write there.
+        flush_time_s = flush_s(existing_folder)
+        if flush_time_s > SLOW_FLUSH_S:
             yield problem(
-                f"the disk of {folder} takes {1_000 * took_s:.0f} ms to flush a write, and every"
-                " write of a session waits for that",
+                f"the disk of {folder} takes {1_000 * flush_time_s:.0f} ms to flush a write, and"
+                " every write of a session waits for that",
                 'use a faster disk, or set `flush = "second"`',
             )
 
 
 def _existing(folder: Path) -> Path:
-    return next(each for each in (folder, *folder.absolute().parents) if each.exists())
+    """Return `folder`, or if that does not exist yet, its nearest ancestor that does."""
+    return next(
+        candidate for candidate in (folder, *folder.absolute().parents) if candidate.exists()
+    )
 
 
 def file_system(path: Path, mounts: Path) -> str:
     """Return the type of the file system that `path` is on; empty if unknown."""
-    found = Path(), ""
+    best_mount = Path()
+    best_type = ""
     with contextlib.suppress(OSError):
         for line in mounts.read_text(errors="replace").splitlines():
-            _, place, kind, *_ = line.split(" ")
-            mount = Path(place.encode().decode("unicode_escape"))
-            if path.absolute().is_relative_to(mount) and len(mount.parts) >= len(found[0].parts):
-                found = mount, kind
-    return found[1]
+            _, escaped_mount, fs_type, *_ = line.split(" ")
+            # The kernel writes a space in a mount point as an octal escape.
+            mount = Path(escaped_mount.encode().decode("unicode_escape"))
+            # The deepest mount point wins, and among equal ones the last.
+            if path.absolute().is_relative_to(mount) and len(mount.parts) >= len(best_mount.parts):
+                best_mount = mount
+                best_type = fs_type
+    return best_type
 
 
 def flush_s(folder: Path) -> float:
     """Measure how long a small write takes to reach the disk."""
-    took = []
+    durations_s = []
     with tempfile.TemporaryFile(dir=folder) as file:
         for _ in range(FLUSHES):
-            began_at = time.monotonic()
+            started_at = time.monotonic()
             file.write(bytes(4_096))
             file.flush()
             os.fdatasync(file.fileno())
-            took.append(time.monotonic() - began_at)
-    return statistics.median(took)
+            durations_s.append(time.monotonic() - started_at)
+    return statistics.median(durations_s)
 
 
 def clock() -> Iterator[Finding]:
     """Report a clock that is not synchronised; certificates, cookies and logs depend on it."""
+    # With a zeroed structure, adjtimex changes nothing, and only returns the clock's state.
     state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
     if state == _UNSYNCHRONISED:
         yield problem(
@@ -297,8 +349,10 @@ def secrets(settings: Settings, config: Path, keys: Iterable[KeyView]) -> Iterat
     from meshlb.wire.seal import key_id_of
 
     cluster = settings.cluster
-    used = {each.id for each in keys if each.sealing}
-    if cluster is not None and used - {key_id_of(secret).hex() for secret in cluster.secrets}:
+    key_ids_in_use = {key.id for key in keys if key.sealing}  # The node encrypts with these.
+    if cluster is not None and key_ids_in_use - {
+        key_id_of(secret).hex() for secret in cluster.secrets
+    }:
         yield problem(
             f"the cluster's secret was rotated, but the new one is not in"
             f" {cluster.secrets_file or config}: a node that has lost its disk would be refused",
@@ -307,30 +361,30 @@ def secrets(settings: Settings, config: Path, keys: Iterable[KeyView]) -> Iterat
 
 
 def members(settings: Settings) -> Iterator[Finding]:
-    """Report unreachable `join` addresses."""
+    """Report the seed addresses in `cluster.join` that accept no connection."""
     cluster = settings.cluster
     if cluster is None:
         return
-    own = cluster.advertise or cluster.bind
+    own_address = cluster.advertise or cluster.bind
     for seed in cluster.join:
-        for place in places_of(seed):
-            if place == own:
+        for address in places_of(seed):
+            if address == own_address:
                 continue
             try:
-                socket.create_connection((place.host, place.port), timeout=CONNECT_S).close()
+                socket.create_connection((address.host, address.port), timeout=CONNECT_S).close()
             except OSError as error:
                 yield problem(
-                    f"{seed}: no member can be reached at {place}: {describe(error)}",
-                    f"start that node, open TCP and UDP port {place.port} in the firewall, or"
+                    f"{seed}: no member can be reached at {address}: {describe(error)}",
+                    f"start that node, open TCP and UDP port {address.port} in the firewall, or"
                     " remove the address from `cluster.join` and from DNS",
                 )
 
 
-def places_of(seed: object) -> list[Address]:
-    """Resolve an item of `join` to its current addresses."""
-    host, port = split_port(str(seed))
+def places_of(host_port: object) -> list[Address]:
+    """Resolve a `HOST:PORT`, such as an item of `cluster.join`; return [] if that fails."""
+    host, port = split_port(str(host_port))
     try:
-        found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     except (OSError, ValueError):
         return []
-    return list(dict.fromkeys(Address(*place[:2]) for _, _, _, _, place in found))
+    return list(dict.fromkeys(Address(*sockaddr[:2]) for _, _, _, _, sockaddr in results))

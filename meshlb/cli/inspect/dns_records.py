@@ -1,8 +1,11 @@
 """`meshlb doctor --site`: compares the DNS records of a site with the cluster's addresses.
 
-A *foreign* address belongs to no node. It may be a leftover, or lead to the nodes through NAT or a
-balancer, which often cannot be reached from the inside. Such doubts are notes, not findings.
-A *spare* node needs no record, as it stands by for a floating address that has one.
+It reports records that lead to no serving node, and nodes to which no record leads. A node needs no
+record if it stands by for a floating address (a virtual IP) that has one.
+
+A record may have an address that belongs to no node. That may be a leftover, or may lead to the
+nodes through NAT or a balancer, which often cannot be reached from the inside. The command cannot
+tell which, so it prints a note instead of reporting a problem.
 """
 
 import socket
@@ -25,120 +28,165 @@ from meshlb.text.name_lists import some
 from meshlb.views import MemberView
 
 PORTS_MAX: Final = 4
-"""How many listeners are tried at an address, as each attempt may time out."""
+"""The most listener ports that are tried at one address, as each attempt may time out."""
 
 
 class RecordCheck:
-    """Checks the records of sites, and collects `notes` on what it cannot know."""
+    """Checks the DNS records of sites, and appends to `notes` what it cannot verify from here."""
 
     def __init__(self, settings: Settings, answers: NodeAnswers, notes: list[str]) -> None:
         self._settings = settings
         self._notes = notes
         self._members = answers.members
         self._floating = answers.status.addresses
-        live_last = sorted(answers.members, key=lambda each: (_serves(each), each.is_self))
-        self._owners = {host: each for each in live_last for host in _hosts_of(each)}
+        # If several members have had an address, the last in this order wins: one that serves.
+        ordered_members = sorted(
+            answers.members, key=lambda member: (_serves(member), member.is_self)
+        )
+        self._owners = {host: member for member in ordered_members for host in _hosts_of(member)}
         self._known = {*self._owners, *self._floating}
 
     def findings(self, sites: Sequence[Address]) -> Iterator[Finding]:
-        """Yield dead addresses, and nodes without a record; port 0 stands for any listener's."""
+        """Yield a finding for each record where nobody serves, and each node without a record.
+
+        A site with port 0 is tried at the ports of the listeners.
+        """
         if not self._members:
             yield problem("the DNS records were not checked", "run this on a node that answers")
             return
-        recorded = set[str]()
-        unexplained = set[str]()
+
+        recorded_hosts = set[str]()
+        unknown_hosts = set[str]()
         self._notes += names_without_dns(site.host for site in sites)
         for site in sites:
-            hosts = [each.host for each in places_of(site)]
+            hosts = [address.host for address in places_of(site)]
             if not hosts:
                 yield problem(f"{site.host} does not resolve", "check the name and its DNS records")
             with ThreadPoolExecutor() as threads:
                 reasons = threads.map(partial(self._why_dead, port=site.port), hosts)
-                faults = dict(zip(hosts, reasons, strict=True))
-            for host, fault in faults.items():
-                if host not in self._known and (not fault or self._may_be_outside(host, faults)):
-                    unexplained.add(host)
+                fault_by_host = dict(zip(hosts, reasons, strict=True))
+
+            for host, fault in fault_by_host.items():
+                if host not in self._known and (
+                    not fault or self._may_be_outside(host, fault_by_host)
+                ):
+                    unknown_hosts.add(host)
                     self._notes.append(_doubt(site.host, host, fault))
                 elif fault:
+                    if host in self._floating:
+                        remedy = (
+                            "see `meshlb status`, and check that a listener is bound to this"
+                            " address"
+                        )
+                    else:
+                        record_type = "AAAA" if ":" in host else "A"
+                        remedy = f"remove that {record_type} record, or make a node serve there"
                     yield problem(
-                        f"{site.host} leads to {host}, where nobody serves: {fault}",
-                        "see `meshlb status`, and check that a listener is bound to this address"
-                        if host in self._floating
-                        else f"remove that {'AAAA' if ':' in host else 'A'} record, or make a node"
-                        " serve there",
+                        f"{site.host} leads to {host}, where nobody serves: {fault}", remedy
                     )
-            self._notes += reached_locally([host for host in hosts if not faults[host]])
-            recorded.update(hosts)
-        delegated = self._settings.dns.names if self._settings.dns else ()
+            self._notes += reached_locally([host for host in hosts if not fault_by_host[host]])
+            recorded_hosts.update(hosts)
+
+        # An unknown address may lead to any node. And for a delegated name, the cluster's own DNS
+        # server chooses the addresses. In both cases, a node without a record proves nothing.
+        delegated_names = self._settings.dns.names if self._settings.dns else ()
         if (
-            recorded
-            and not unexplained
-            and all(it.host.rstrip(".") not in delegated for it in sites)
+            recorded_hosts
+            and not unknown_hosts
+            and all(site.host.rstrip(".") not in delegated_names for site in sites)
         ):
-            yield from self._nodes_without_record(recorded)
+            yield from self._nodes_without_record(recorded_hosts)
 
     def _why_dead(self, host: str, port: int) -> str:
         """Return why clients are not served at `host`; empty if they seem to be."""
         owner = self._owners.get(host)
         if owner is not None and not _serves(owner):  # A frozen node still accepts connections.
             return f"its member {owner.name} is {'a witness' if owner.witness else 'away'}"
-        binds = [each.bind for each in self._settings.listeners if each.protocol != "udp"]
-        binds.sort(key=lambda each: (each.host not in (host, "0.0.0.0", "::"), each.port))
-        ports = list(dict.fromkeys(each.port for each in binds if each.port))
+
+        # Try first the ports of the listeners that are bound to `host` or to all addresses.
+        binds = [
+            listener.bind for listener in self._settings.listeners if listener.protocol != "udp"
+        ]
+        binds.sort(key=lambda bind: (bind.host not in (host, "0.0.0.0", "::"), bind.port))
+        listener_ports = list(dict.fromkeys(bind.port for bind in binds if bind.port))
+        ports_to_try = [port] if port else listener_ports[:PORTS_MAX]
+
         faults = []
-        for each in [port] if port else ports[:PORTS_MAX]:
+        for tried_port in ports_to_try:
             try:
-                socket.create_connection((host, each), CONNECT_S).close()
+                socket.create_connection((host, tried_port), CONNECT_S).close()
             except OSError as error:
-                faults.append(f"port {each}: {describe(error)}")
+                faults.append(f"port {tried_port}: {describe(error)}")
             else:
                 return ""
         return ", ".join(faults)
 
     def _may_be_outside(self, host: str, records: Collection[str]) -> bool:
-        """Return whether NAT or a balancer could explain a foreign address that does not answer."""
-        with suppress(OSError), closing(Interfaces()) as interfaces:
-            if any(ip_address(host) in each.address.network for each in interfaces.addresses()):
-                return False
-        if self._known.isdisjoint(records):
-            return True
-        # Other records name nodes. Only IPv4 is commonly translated while IPv6 is not.
-        return ":" not in host and all(":" in each for each in self._known.intersection(records))
+        """Return whether NAT or a balancer could explain why `host` does not answer.
 
-    def _nodes_without_record(self, recorded: set[str]) -> Iterator[Finding]:
-        networks = {_scope(each) for each in recorded.intersection(self._floating)}
+        `host` belongs to no node, and `records` has all addresses of its site.
+        """
+        with suppress(OSError), closing(Interfaces()) as interfaces:
+            if any(ip_address(host) in local.address.network for local in interfaces.addresses()):
+                return False  # It is in a subnet of this machine, so it should be reachable.
+        if self._known.isdisjoint(records):
+            return True  # No record names a node, so the whole site may be behind NAT.
+
+        # Other records name nodes directly. That only fits NAT if those are IPv6 and this one is
+        # IPv4, because IPv4 is commonly translated while IPv6 is not.
+        return ":" not in host and all(":" in known for known in self._known.intersection(records))
+
+    def _nodes_without_record(self, recorded_hosts: set[str]) -> Iterator[Finding]:
+        """Yield a finding for each serving node that no address in `recorded_hosts` leads to."""
+        # The kinds of the floating addresses that have a record; empty if the site uses none.
+        floating_kinds = {_scope(host) for host in recorded_hosts.intersection(self._floating)}
         for member in filter(_serves, self._members):
-            held = [host for host, view in self._floating.items() if view.holder == member.name]
-            if member.condition == "drained" or recorded & {*held, *_hosts_of(member)}:
+            held_floating = [
+                host for host, view in self._floating.items() if view.holder == member.name
+            ]
+            if member.condition == "drained":
                 continue
-            wanted = [each for each in held if not networks or _scope(each) in networks]
-            if wanted or not networks:  # Otherwise it is a spare.
+            if recorded_hosts & {*held_floating, *_hosts_of(member)}:
+                continue  # A record leads to this node.
+            needing_record = [
+                host
+                for host in held_floating
+                if not floating_kinds or _scope(host) in floating_kinds
+            ]
+            # If the site uses floating addresses, a node that holds none of that kind is a standby,
+            # and needs no record.
+            if needing_record or not floating_kinds:
+                addresses = some(needing_record or _hosts_of(member))
                 yield problem(
                     f"no record leads to node {member.name}, so it gets no clients",
-                    f"add a record for its address ({some(wanted or _hosts_of(member))}); if the"
-                    " node serves another name, give that with a further --site",
+                    f"add a record for its address ({addresses}); if the node serves another"
+                    " name, give that with a further --site",
                 )
 
 
 def _serves(member: MemberView) -> bool:
+    """Return whether `member` is alive and not a witness, which only votes."""
     return member.state == "alive" and not member.witness
 
 
 def _hosts_of(member: MemberView) -> list[str]:
-    in_cluster = [split_port(member.address)[0]] if member.address else []
-    return list(dict.fromkeys([*(member.client_hosts or ()), *in_cluster]))
+    """Return the IP addresses of a member's listeners, and its address in the cluster."""
+    cluster_hosts = [split_port(member.address)[0]] if member.address else []
+    return list(dict.fromkeys([*(member.client_hosts or ()), *cluster_hosts]))
 
 
 def _scope(host: str) -> tuple[int, bool]:
+    """Return the kind of an IP address: its version, and whether it is private."""
     return ip_address(host).version, ip_address(host).is_private
 
 
 def _doubt(site: str, host: str, fault: str) -> str:
-    unknown = "which nodes it leads to"
+    """Return the note about an address of `site` that belongs to no node."""
+    open_question = "which nodes it leads to"
     if fault:
-        unknown = f"whether clients are served there, as it gets no connection ({fault})"
+        open_question = f"whether clients are served there, as it gets no connection ({fault})"
     return (
         f"{site} leads to {host}, which is not a known address of a node. Behind NAT or a"
-        f" balancer, this machine cannot tell {unknown}. Check it from outside, and remove the"
-        " record if it is a leftover"
+        f" balancer, this machine cannot tell {open_question}. Check it from outside, and remove"
+        " the record if it is a leftover"
     )

@@ -43,9 +43,10 @@ from meshlb.views import KeyView, MemberView
 LOG_LINES: Final = 5_000
 
 JOURNAL_S_MAX: Final = 30.0
-"""How long journalctl may take; a report without the log is better than none."""
+"""The longest wait for journalctl; a report without the log is better than none."""
 
 REPORTED: Final = ("status", "members", "pools", "heals", "traffic")
+"""The resources of the admin API that go into a report, each fetched from `/v1/NAME`."""
 
 R = TypeVar("R")
 
@@ -53,7 +54,10 @@ _logged_fields = re.compile(
     r"(\b(?:headers\.[a-z_]+|header|cookie|query|text): )"
     r"(?:[^\"\\]|\\.)*?(?:→|\\u2192)(?:[^\"\\]|\\.)*"
 )
-"""Matches private values that releases up to 0.2.0.dev0 have written to the log after a reload."""
+"""Matches private values that releases up to 0.2.0.dev0 have written to the log after a reload.
+
+An example is `cookie: OLD → NEW`. The arrow may also appear as a JSON escape.
+"""
 
 
 def of_node(function: Callable[..., R]) -> Callable[..., R]:
@@ -63,13 +67,15 @@ def of_node(function: Callable[..., R]) -> Callable[..., R]:
     @click.argument("config", type=CONFIG, default=HOME / CONFIG_NAME)
     @functools.wraps(function)
     def wrapper(*args: Any, client: AdminClient, config: Path, **kwargs: Any) -> R:
-        if not os.path.exists(config):  # Or it is in a folder that this user may not enter.
-            here = (
-                next_step()
-                if config == HOME / CONFIG_NAME
-                else "give the path of the node's configuration file"
-            )
-            raise CommandUsageError(f"{config}: there is no such file; {here}")
+        # Unlike `Path.exists`, this is also False if the user may not enter the folder.
+        if not os.path.exists(config):
+            if config == HOME / CONFIG_NAME:
+                advice = next_step()
+            else:
+                advice = "give the path of the node's configuration file"
+            raise CommandUsageError(f"{config}: there is no such file; {advice}")
+
+        # An address or token from an option or the environment takes precedence over CONFIG.
         source_of = click.get_current_context().get_parameter_source
         if {source_of("admin"), source_of("token_file")} == {ParameterSource.DEFAULT}:
             client = _client_for(config, client.tls) or client
@@ -84,16 +90,20 @@ def _client_for(config: Path, tls: ClientTls) -> AdminClient | None:
         admin = load(config, guarded=True).admin
     except ConfigError:
         return None
+
     token = None
     if admin.token_file is not None:
         try:
             token = read_token(admin.token_file, partial(open_to_read, named_in=config))
         except ValueError as error:
             print_error(f"warning: asking the node without a token: {error}")
+
+    # Use TLS unless the node demands a client certificate and the user has none.
     if admin.tls is not None and (admin.tls.client_ca is None or tls.cert):
         tls = tls._replace(ca=tls.ca or admin.tls.issuer_file)
     # Without TLS files, use the plain HTTP that a node accepts from its own machine.
     url = "https://127.0.0.1" if admin.tls is not None and any(tls) else DEFAULT_ADMIN
+    # `url` supplies the scheme, and the host if the node listens on all addresses.
     return AdminClient(url, token=token, tls=tls).moved_to(str(admin.bind))
 
 
@@ -115,60 +125,67 @@ def doctor(client: AdminClient, as_json: bool, config: Path, sites: Sequence[str
     reached, and the status of the running node. The exit code is 1 if a problem is found.
     """
     notes: list[str] = []
-    found = _findings(client, config, [_site(each) for each in sites], notes)
+    found = _findings(client, config, [_site(site) for site in sites], notes)
     if as_json:
         click.echo(json.dumps({"findings": found, **({"notes": notes} if sites else {})}))
-    for note in () if as_json else notes:
-        echo(f"note: {note}")
-    for each in () if as_json else found:
-        echo(f"{each['trouble']}\n    {each['remedy']}")
-    if not (found or as_json):
-        checked = "configuration, certificates, limits, disk, clock and members"
-        click.echo(
-            f"no problems found in {'DNS records, ' if sites and not notes else ''}{checked}"
-        )
+    else:
+        for note in notes:
+            echo(f"note: {note}")
+        for finding in found:
+            echo(f"{finding['trouble']}\n    {finding['remedy']}")
+        if not found:
+            checked = "configuration, certificates, limits, disk, clock and members"
+            # A note means that the DNS records could not be verified completely.
+            dns_prefix = "DNS records, " if sites and not notes else ""
+            click.echo(f"no problems found in {dns_prefix}{checked}")
     return 1 if found else 0
 
 
-def _site(given: str) -> Address:
+def _site(argument: str) -> Address:
     """Return the host and port in a name or URL; the port is 0 if it names none."""
     with suppress(ValueError):
-        url = urlsplit(("" if "://" in given else "//") + in_ascii(given))
+        url = urlsplit(("" if "://" in argument else "//") + in_ascii(argument))
         if url.hostname:
             return Address(url.hostname, url.port or {"http": 80, "https": 443}.get(url.scheme, 0))
-    raise CommandUsageError(f"--site {given}: expected a name such as shop.example")
+    raise CommandUsageError(f"--site {argument}: expected a name such as shop.example")
 
 
 def _findings(
     client: AdminClient, config: Path, sites: Sequence[Address], notes: list[str]
 ) -> list[dict[str, str]]:
+    """Run all checks, and return the "trouble" and the "remedy" of each problem.
+
+    What the check of `sites` cannot verify is appended to `notes`.
+    """
     from meshlb.cli.inspect import health
     from meshlb.cli.inspect.diagnosis import NodeAnswers, described, findings, problem
     from meshlb.cli.inspect.dns_records import RecordCheck
 
-    answers = NodeAnswers()
-    found = []
+    responses = NodeAnswers()
+    problems = []
     try:
         status = ask_status(client)
         members = _listed(client, "members", MemberView, details="true")
         keys = _listed(client, "keys", KeyView)
-        answers = NodeAnswers(status, health.findings(client, status), members, keys)
+        responses = NodeAnswers(status, health.findings(client, status), members, keys)
     except NodeRefusedError as refusal:
         remedy = "start the node, or give its address with --admin"
-        found.append(problem(f"no node answers: {refusal}", remedy))
+        problems.append(problem(f"no node answers: {refusal}", remedy))
+
     try:
         settings = load(config, guarded=True)
     except ConfigError as error:
         remedy = f"correct {config}, and see `meshlb check`"
-        found += [problem(fault, remedy) for fault in error.faults]
+        problems += [problem(fault, remedy) for fault in error.faults]
     else:
-        found += [problem(warning, remedy) for warning, remedy in address_warnings(settings)]
-        found += findings(settings, config, answers)
+        problems += [problem(warning, remedy) for warning, remedy in address_warnings(settings)]
+        problems += findings(settings, config, responses)
         if sites:
-            found += RecordCheck(settings, answers, notes).findings(sites)
+            problems += RecordCheck(settings, responses, notes).findings(sites)
+        # A rotation of the cluster's secret leaves its header comment in the secrets file.
         if settings.cluster and HEADER in comments_in(file := settings.cluster.secrets_file):
             echo(f"note: a rotation has changed {file}; older copies of it are outdated", err=True)
-    return [described(each, answers.status) for each in found]
+    return [described(finding, responses.status) for finding in problems]
 
 
 def _listed(client: AdminClient, name: str, view: type[R], **query: str) -> list[R]:
@@ -193,8 +210,8 @@ def report(client: AdminClient, as_json: bool, output: Path | None, config: Path
     """
     path = output or Path(time.strftime("meshlb-report-%Y%m%d-%H%M%S.tar.gz"))
     settings, secrets = _redacted_settings(config)
-    hide = _redactor(secrets)
-    parts: dict[str, Callable[[], str]] = {
+    redact_text = _redactor(secrets)
+    content_makers: dict[str, Callable[[], str]] = {
         "machine.txt": _machine,
         "configuration.json": lambda: _as_json(settings),
         "findings.json": lambda: _as_json(_findings(client, config, (), [])),
@@ -202,17 +219,20 @@ def report(client: AdminClient, as_json: bool, output: Path | None, config: Path
         "metrics.txt": lambda: client.text("/metrics"),
     }
     for name in REPORTED:
-        parts[f"{name}.json"] = partial(lambda name: _as_json(client.ask(f"/v1/{name}")), name)
-    with _new_file(path) as file, tarfile.open(fileobj=file, mode="w:gz") as packed:
-        for name, make in parts.items():
+        content_makers[f"{name}.json"] = partial(
+            lambda name: _as_json(client.ask(f"/v1/{name}")), name
+        )
+
+    with _new_file(path) as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
+        for name, make_content in content_makers.items():
             try:
-                content = make()
+                content = make_content()
             except NodeRefusedError as refusal:
-                content = f"{refusal}\n"
+                content = f"{refusal}\n"  # The other parts are useful even if the node is down.
             entry = tarfile.TarInfo(f"{path.name.partition('.')[0]}/{name}")
-            data = hide(content).encode(errors="replace")
+            data = redact_text(content).encode(errors="replace")
             entry.size, entry.mtime = len(data), int(time.time())
-            packed.addfile(entry, io.BytesIO(data))
+            archive.addfile(entry, io.BytesIO(data))
     click.echo(_as_json({"report": str(path)}) if as_json else f"{path}: written, without secrets")
 
 
@@ -233,8 +253,12 @@ def _new_file(path: Path) -> Iterator[BinaryIO]:
 
 def _redactor(secrets: Collection[str]) -> Callable[[str], str]:
     """Return a function that removes `secrets` and other private values from a text."""
-    found = re.compile("|".join(map(re.escape, sorted(secrets, key=len, reverse=True))) or r"(?!)")
-    return lambda text: found.sub(LEFT_OUT, _logged_fields.sub(r"\1changed", redact(text)))
+    # Longer secrets come first, as one may begin with another. `(?!)` matches nothing.
+    longest_first = sorted(secrets, key=len, reverse=True)
+    secrets_pattern = re.compile("|".join(map(re.escape, longest_first)) or r"(?!)")
+    return lambda text: secrets_pattern.sub(
+        LEFT_OUT, _logged_fields.sub(r"\1changed", redact(text))
+    )
 
 
 def _redacted_settings(config: Path) -> tuple[Any, set[str]]:
@@ -261,16 +285,17 @@ def _read(path: str) -> str:
 
 
 def _log() -> str:
+    """Return the last lines of the service's log, or a text that says why they are missing."""
     journalctl = shutil.which("journalctl")
     if journalctl is None:
         return "journalctl is not installed; please attach the node's log\n"
     argv = [journalctl, "--unit", "meshlb", "--lines", str(LOG_LINES), "--output", "short-iso"]
     try:
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=JOURNAL_S_MAX)
+        completed = subprocess.run(argv, capture_output=True, text=True, timeout=JOURNAL_S_MAX)
     except subprocess.TimeoutExpired:
         return "journalctl did not answer in time\n"
-    return done.stdout or done.stderr
+    return completed.stdout or completed.stderr
 
 
-def _as_json(answer: object) -> str:
-    return json.dumps(answer, indent=2, ensure_ascii=False, default=str)
+def _as_json(value: object) -> str:
+    return json.dumps(value, indent=2, ensure_ascii=False, default=str)

@@ -1,4 +1,8 @@
-"""A node's findings and recent events in the terminal, and the command `meshlb events`."""
+"""Formats a node's findings and recent events for the terminal, and has `meshlb events`.
+
+A finding is a problem that the cluster's monitoring reports, such as a backend that is down. An
+operator can mute it for a time. `meshlb status`, `top` and `doctor` use these functions.
+"""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -22,10 +26,14 @@ from meshlb.views import EventView, FindingView, StatusView
 
 STYLES: Final = {"error": "bold red", "warning": "yellow"}
 FINDINGS_IN_VERDICT: Final = 2
+"""The number of findings that the one-line summary names; further ones are only counted."""
 
 
 def findings(client: AdminClient, status: StatusView) -> list[Finding]:
-    """Return the findings that are not muted; for a node up to 0.2.0, work them out here."""
+    """Return the findings that are not muted.
+
+    A node of a release up to 0.2.0 reports none, so for such a node the rules are applied here.
+    """
     if not status.lacks("findings"):
         return listed(status)
     from meshlb.monitoring.findings.earlier_releases import of_sentences
@@ -35,7 +43,8 @@ def findings(client: AdminClient, status: StatusView) -> list[Finding]:
 
     unserved = list(of_sentences(status.json))
     found = findings_of(Evidence(status, ask_members(client), time.time(), unserved))
-    return limited(each for each in found if not each.after_s)
+    # A finding with `after_s` only counts once it has persisted, which one check cannot show.
+    return limited(finding for finding in found if not finding.after_s)
 
 
 def listed(status: StatusView) -> list[Finding]:
@@ -50,42 +59,48 @@ def muted(status: StatusView) -> list[Finding]:
 
 def with_all_findings(client: AdminClient, status: StatusView) -> StatusView:
     """Return `status` with all findings, not only ten of each kind, if the node can list them."""
-    if status.lacks("muted"):
+    if status.lacks("muted"):  # The node's release is too old for that.
         return status
-    listed = client.ask("/v1/findings")["findings"]
-    active = [each for each in listed if not each["muted_until"]]
-    muted = [each for each in listed if each["muted_until"]]
+    all_findings = client.ask("/v1/findings")["findings"]
+    active = [finding for finding in all_findings if not finding["muted_until"]]
+    muted = [finding for finding in all_findings if finding["muted_until"]]
     return decode(StatusView, {**status.json, "findings": active, "muted": muted})
 
 
 def _finding(view: FindingView) -> Finding:
-    same = {name: getattr(view, name) for name in Finding._fields if hasattr(view, name)}
+    common_fields = {name: getattr(view, name) for name in Finding._fields if hasattr(view, name)}
     incident = Incident(view.id, view.since or None, view.nodes, view.muted_until)
-    return Finding(**same, wording=Wording(view.text, view.detail), incident=incident)
+    return Finding(**common_fields, wording=Wording(view.text, view.detail), incident=incident)
 
 
 def verdict(found: Sequence[Finding], muted: Sequence[Finding] = ()) -> Text:
     """Return one coloured line that says whether all is well, and if not, what is wrong."""
     if muted and not found:
-        return Text(f"All findings are muted ({sum(each.stands_for for each in muted):,})", "bold")
+        return Text(
+            f"All findings are muted ({sum(finding.stands_for for finding in muted):,})", "bold"
+        )
     if not found:
         return Text("All is well", "bold green")
-    texts = [each.text for each in found[:FINDINGS_IN_VERDICT]]
-    if more := sum(each.stands_for for each in found) - len(texts):
-        texts.append(f"and {more:,} more")
+    texts = [finding.text for finding in found[:FINDINGS_IN_VERDICT]]
+    # One finding may stand for several, as "And 12 more" does.
+    if remaining_count := sum(finding.stands_for for finding in found) - len(texts):
+        texts.append(f"and {remaining_count:,} more")
     return Text(legible(" · ".join(texts)), STYLES.get(found[0].severity, ""))
 
 
 def finding_rows(found: Sequence[Finding], status: StatusView) -> dict[str, Text]:
-    """Return the rows of `meshlb status`: one for each kind, and one for the muted findings."""
-    lines: dict[str, list[Text]] = {} if found else {"health": [verdict(found, muted(status))]}
-    for each in (*found, *muted(status)):
-        row = "muted" if each.is_muted else each.kind.replace("_", " ")
-        lines.setdefault(row, []).extend(finding_lines(each, status))
-    if names := status.unreported:
+    """Return the rows of `meshlb status` by name: one for each kind, and one for all muted."""
+    lines_by_row: dict[str, list[Text]] = {}
+    if not found:
+        lines_by_row["health"] = [verdict(found, muted(status))]
+    for finding in (*found, *muted(status)):
+        row = "muted" if finding.is_muted else finding.kind.replace("_", " ")
+        lines_by_row.setdefault(row, []).extend(finding_lines(finding, status))
+
+    if names := status.unreported:  # These live members have not sent their findings.
         why = "starting, unreachable or of an older release; ask there too"
-        lines["not included"] = [Text(legible(f"findings of {some(names)}: {why}"))]
-    return {row: Text("\n").join(each) for row, each in lines.items()}
+        lines_by_row["not included"] = [Text(legible(f"findings of {some(names)}: {why}"))]
+    return {row: Text("\n").join(row_lines) for row, row_lines in lines_by_row.items()}
 
 
 def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
@@ -93,8 +108,8 @@ def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
     style = "" if finding.is_muted else STYLES.get(finding.severity, "")
     line = Text.assemble((legible(finding.text), style))
     line.append(f": {legible(finding.detail)}" if finding.detail else "")
-    line.append("".join(f"; {each}" for each in circumstances(finding.incident, status)), "dim")
-    if finding.stands_for > 1:
+    line.append("".join(f"; {phrase}" for phrase in circumstances(finding.incident, status)), "dim")
+    if finding.stands_for > 1:  # It sums up several findings, as "And 12 more" does.
         line.append("; see `meshlb status --all`", "dim")
     elif finding.incident.id:
         line.append(f" [{legible(finding.id)}]", "dim")
@@ -104,8 +119,8 @@ def finding_lines(finding: Finding, status: StatusView) -> list[Text]:
 def circumstances(incident: Incident, status: StatusView) -> Iterator[str]:
     """Yield since when a finding exists, at which nodes, and until when it is muted."""
     if incident.since is not None:
-        for_s = max(0.0, time.time() - datetime.fromisoformat(incident.since).timestamp())
-        yield f"since {plain_text.moment(incident.since)} ({plain_text.duration(for_s)})"
+        age_s = max(0.0, time.time() - datetime.fromisoformat(incident.since).timestamp())
+        yield f"since {plain_text.moment(incident.since)} ({plain_text.duration(age_s)})"
     if incident.nodes and status.cluster:
         yield f"seen at {legible(some(incident.nodes))}"
     if incident.muted_until:
@@ -113,10 +128,10 @@ def circumstances(incident: Incident, status: StatusView) -> Iterator[str]:
 
 
 def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[EventView] | None:
-    """Return the latest events of the node, oldest first; None if it is too old to keep any."""
+    """Return the node's latest events, oldest first; None if its release does not keep any."""
     try:
-        answer = client.ask("/v1/events", limit=str(limit), match=match)
-        return decode_each(EventView, answer["events"])
+        response = client.ask("/v1/events", limit=str(limit), match=match)
+        return decode_each(EventView, response["events"])
     except NodeRefusedError as refusal:
         if refusal.code != "not_found":
             raise
@@ -125,8 +140,8 @@ def recent_events(client: AdminClient, *, limit: int, match: str = "") -> list[E
 
 def event_line(event: EventView) -> Text:
     """Return an event as one line."""
-    text = event.text, STYLES.get(event.level, "")
-    return Text.assemble((f"{plain_text.moment(event.at)}  ", "dim"), text)
+    styled_text = event.text, STYLES.get(event.level, "")
+    return Text.assemble((f"{plain_text.moment(event.at)}  ", "dim"), styled_text)
 
 
 @click.command()
@@ -146,16 +161,16 @@ def events(client: AdminClient, as_json: bool, limit: int, text: str) -> None:
     log, oldest first. With TEXT, it has only events that contain this text, or have this subject:
     member, backend, configuration, upgrade, operator, order, finding, certificate or node.
     """
-    listed = recent_events(client, limit=limit, match=text)
-    if listed is None:
+    found_events = recent_events(client, limit=limit, match=text)
+    if found_events is None:
         status = ask_status(client)
         raise NodeRefusedError(
             f"node {status.node} is too old to list events (meshlb {status.version});"
             " upgrade it, or read its log"
         )
     if as_json:
-        show_json({"events": [each.json for each in listed]})
-    elif listed:
-        console().print(Text("\n").join(map(event_line, listed)), soft_wrap=True)
+        show_json({"events": [event.json for event in found_events]})
+    elif found_events:
+        console().print(Text("\n").join(map(event_line, found_events)), soft_wrap=True)
     else:
         plain_text.line(f"no recent event contains {text!r}" if text else "no events yet")

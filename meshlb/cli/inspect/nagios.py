@@ -1,4 +1,7 @@
-"""`meshlb status --nagios`: a line and an exit code by the Monitoring Plugins' guidelines."""
+"""`meshlb status --nagios`: makes the command behave as a Nagios plugin.
+
+It prints one line and sets the exit code as the Monitoring Plugins' guidelines say.
+"""
 
 from typing import Any, Final
 
@@ -13,9 +16,10 @@ from meshlb.text.terminal import legible
 
 STATES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 OK, WARNING, CRITICAL, UNKNOWN = range(4)
+"""The plugin's states, which are its exit codes and the indexes into `STATES`."""
 
 TEXT_BYTES_MAX: Final = 800
-"""The longest text: NRPE 2 passes on 1,024 bytes, and the performance data come last."""
+"""The most bytes of text. NRPE 2 passes on 1,024 bytes, and the performance data come last."""
 
 
 class PluginCommand(click.Command):
@@ -43,24 +47,37 @@ class PluginCommand(click.Command):
 
 
 def check(client: AdminClient) -> int:
-    """Print the cluster's verdict, and return its exit code."""
+    """Print whether all is well in the cluster, and return the plugin's exit code."""
     status = ask_status(client)
-    found = health.findings(client, status)
+    findings = health.findings(client, status)
     muted = health.muted(status)
-    errors = sum(each.stands_for for each in found if each.severity == ERROR)
-    figures = (
+
+    # One finding may stand for several, as "And 12 more" does.
+    errors = sum(finding.stands_for for finding in findings if finding.severity == ERROR)
+    # The format is `name=value;warning threshold;critical threshold;minimum`.
+    performance_data = (
         f"errors={errors};;0;0",
-        f"warnings={sum(each.stands_for for each in found) - errors};0;;0",
-        f"muted={sum(each.stands_for for each in muted)};;;0",
+        f"warnings={sum(finding.stands_for for finding in findings) - errors};0;;0",
+        f"muted={sum(finding.stands_for for finding in muted)};;;0",
         f"members_alive={status.members.get('alive', 0)};;;0",
         f"pins={status.pins};;;0",
     )
-    state = CRITICAL if errors else WARNING if found else OK
-    return _report(state, health.verdict(found, muted).plain, " ".join(figures))
+
+    if errors:
+        state = CRITICAL
+    elif findings:
+        state = WARNING
+    else:
+        state = OK
+    return _report(state, health.verdict(findings, muted).plain, " ".join(performance_data))
 
 
-def _report(state: int, text: str, figures: str = "") -> int:
+def _report(state: int, text: str, performance_data: str = "") -> int:
+    """Print the plugin's line, and return `state`."""
+    # The text must be one line without `|`, which begins the performance data.
     line = legible(" ".join(text.split())).replace("|", "/").replace(" · ", ", ")
     line = line.encode(errors="replace")[:TEXT_BYTES_MAX].decode(errors="ignore")
-    click.echo(f"MESHLB {STATES[state]} - {line}" + (f" | {figures}" if figures else ""))
+    click.echo(
+        f"MESHLB {STATES[state]} - {line}" + (f" | {performance_data}" if performance_data else "")
+    )
     return state

@@ -1,4 +1,8 @@
-"""The commands that only read: status, members, pools, pins, explain, heals."""
+"""The commands that only read: status, members, pools, pins, explain and heals.
+
+Each sends a request to a node's admin API, and prints the response as JSON or for people. Tables
+are made in `show`. A pin is an entry of the stick table, which binds a session key to a backend.
+"""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,11 +27,13 @@ NO_PIN_HINT: Final = (
     "A `key` in the access log has none until its cookie comes back. If this is a request id,"
     " search the access log for it"
 )
+"""The addition to the error for a KEY without a pin that looks like an id from the access log."""
 RANKS: Final = {
     "quorate": "quorate: agreed on the side of the majority",
     "minority": "minority: agreed while cut off from the majority",
     "provisional": "provisional: made by one node, not agreed yet",
 }
+"""The explanation of each rank of a pin, which says who has agreed on it."""
 
 
 @click.command(cls=nagios.PluginCommand)
@@ -42,70 +48,86 @@ def status(client: AdminClient, as_json: bool, shows_all: bool, is_plugin: bool)
     """
     if is_plugin:
         return nagios.check(client)
-    answer = ask_status(client)
+    node_status = ask_status(client)
     if shows_all:
-        answer = health.with_all_findings(client, answer)
+        node_status = health.with_all_findings(client, node_status)
     if as_json:
-        show_json(answer.json)
+        show_json(node_status.json)
         return 0
-    build = "compiled" if answer.compiled else "pure Python"
-    verdict: dict[str, str | Text] = {
-        "node": f"{answer.node} (pid {answer.pid}, meshlb {answer.version}, {build})",
-        **health.finding_rows(health.findings(client, answer), answer),
+
+    build = "compiled" if node_status.compiled else "pure Python"
+    summary_rows: dict[str, str | Text] = {
+        "node": (
+            f"{node_status.node} (pid {node_status.pid}, meshlb {node_status.version}, {build})"
+        ),
+        **health.finding_rows(health.findings(client, node_status), node_status),
     }
-    # Groups have no headings and no indentation, because scripts search for the rows' names.
-    show.facts(verdict, _node_rows(answer), _cluster_rows(answer), _service_rows(answer))
-    return 0 if answer.ready else 1
+    # The groups of rows have no headings or indentation, because scripts search for row names.
+    show.facts(
+        summary_rows,
+        _node_rows(node_status),
+        _cluster_rows(node_status),
+        _service_rows(node_status),
+    )
+    return 0 if node_status.ready else 1
 
 
-def _node_rows(answer: views.StatusView) -> dict[str, str | None]:
+def _node_rows(node_status: views.StatusView) -> dict[str, str | None]:
+    """Return the rows about the node itself. Rows that are None or empty are not printed."""
     return {
-        "ready": "yes" if answer.ready else f"no: {answer.reason}",
-        "do not stop": answer.cost_of_leaving,
-        "up for": plain_text.duration(answer.uptime_s),
-        "zone": answer.zone,
-        "configuration": _configuration(answer.config),
-        "workers": _workers(answer.workers),
-        **_earlier(answer.upgrade.earlier),
-        "tunnels": "relayed by the kernel" if answer.kernel_relay.active else None,  # Up to 0.5.0.
+        "ready": "yes" if node_status.ready else f"no: {node_status.reason}",
+        "do not stop": node_status.cost_of_leaving,
+        "up for": plain_text.duration(node_status.uptime_s),
+        "zone": node_status.zone,
+        "configuration": _configuration(node_status.config),
+        "workers": _workers(node_status.workers),
+        **_earlier(node_status.upgrade.earlier),
+        # Only releases up to 0.5.0 report this.
+        "tunnels": "relayed by the kernel" if node_status.kernel_relay.active else None,
     }
 
 
-def _cluster_rows(answer: views.StatusView) -> dict[str, str | None]:
-    others = dict(answer.members)
-    alive = others.pop("alive", 0)
-    rest = "".join(f", {count} {state}" for state, count in others.items() if count)
+def _cluster_rows(node_status: views.StatusView) -> dict[str, str | None]:
+    """Return the rows about the cluster: its members, and the data that they share."""
+    count_by_state = dict(node_status.members)
+    alive = count_by_state.pop("alive", 0)
+    other_states = "".join(f", {count} {state}" for state, count in count_by_state.items() if count)
     return {
-        "cluster": answer.cluster or "none (standalone node)",
-        "members": f"{alive} alive{rest}",
+        "cluster": node_status.cluster or "none (standalone node)",
+        "members": f"{alive} alive{other_states}",
+        # A degraded ("sick") member leaves duties, such as holding floating addresses, to others.
         "duties given up": "\n".join(
-            f"{name}: {', '.join(duties)}" for name, duties in answer.duties_given_up.items()
+            f"{name}: {', '.join(duties)}" for name, duties in node_status.duties_given_up.items()
         ),
+        # Voters count towards the majority. A witness only votes, and serves no clients.
         "voters": ", ".join(
-            f"{name} (witness)" if name in answer.witnesses else name for name in answer.voters
+            f"{name} (witness)" if name in node_status.witnesses else name
+            for name in node_status.voters
         ),
-        "pins": f"{answer.pins:,}" + (" in the cluster" if answer.cluster else ""),
-        "stick table": show.table_of(answer),
-        "values": _values(answer.values),
+        "pins": f"{node_status.pins:,}" + (" in the cluster" if node_status.cluster else ""),
+        "stick table": show.table_of(node_status),
+        "values": _values(node_status.values),
     }
 
 
-def _service_rows(answer: views.StatusView) -> dict[str, str | None]:
+def _service_rows(node_status: views.StatusView) -> dict[str, str | None]:
+    """Return the rows about what the node serves: listeners, addresses, certificates and more."""
     return {
-        **{f"listener {name}": bound for name, bound in answer.listeners.items()},
-        "publish/subscribe": _pubsub(answer.pubsub),
-        **_addresses(answer.addresses),
-        "dns": _names(answer.dns),
-        **_certificates(answer.certificates),
+        **{f"listener {name}": address for name, address in node_status.listeners.items()},
+        "publish/subscribe": _pubsub(node_status.pubsub),
+        **_addresses(node_status.addresses),
+        "dns": _names(node_status.dns),
+        **_certificates(node_status.certificates),
         "splits": "\n".join(
-            f"{each.name}: {split_wording.summary(each)}" for each in answer.splits
+            f"{split.name}: {split_wording.summary(split)}" for split in node_status.splits
         ),
-        **_discovery(answer.discovery),
-        **_kubernetes(answer.kubernetes),
+        **_discovery(node_status.discovery),
+        **_kubernetes(node_status.kubernetes),
     }
 
 
 def _configuration(config: views.ConfigView) -> str:
+    """Say since when the configuration is in force, and who made the last `meshlb push`."""
     text = f"in force since {plain_text.moment(config.loaded_at)}"
     pushed = config.pushed
     if pushed is None:
@@ -114,13 +136,14 @@ def _configuration(config: views.ConfigView) -> str:
 
 
 def _addresses(addresses: Mapping[str, views.FloatingAddressView]) -> dict[str, str]:
+    """Describe which node holds each floating address (virtual IP), and any trouble with it."""
     return {
-        f"address {address}": (f"at {known.holder}" if known.holder else "at no node")
-        + (f" since {plain_text.moment(known.since)}" if known.since else "")
-        + (f", because {known.why}" if known.why else "")
-        + (f"; another machine has it too: {known.also_at}" if known.also_at else "")
-        + (f"; this node cannot take it: {known.why_not}" if known.why_not else "")
-        for address, known in addresses.items()
+        f"address {address}": (f"at {view.holder}" if view.holder else "at no node")
+        + (f" since {plain_text.moment(view.since)}" if view.since else "")
+        + (f", because {view.why}" if view.why else "")
+        + (f"; another machine has it too: {view.also_at}" if view.also_at else "")
+        + (f"; this node cannot take it: {view.why_not}" if view.why_not else "")
+        for address, view in addresses.items()
     }
 
 
@@ -135,63 +158,75 @@ def _names(dns: views.DnsView | None) -> str | None:
 def _discovery(pools: Mapping[str, views.DiscoveryView]) -> dict[str, str]:
     """Describe the pools whose backends are discovered, and any failed look-up."""
     return {
-        f"pool {name}": f"{found.backends} backends from {found.source}"
-        + (f"; the last look-up was not used: {found.reason}" if found.reason else "")
-        for name, found in pools.items()
+        f"pool {name}": f"{discovery.backends} backends from {discovery.source}"
+        + (f"; the last look-up was not used: {discovery.reason}" if discovery.reason else "")
+        for name, discovery in pools.items()
     }
 
 
-def _kubernetes(known: views.KubernetesView | None) -> dict[str, str]:
+def _kubernetes(kubernetes: views.KubernetesView | None) -> dict[str, str]:
     """Describe the connection to Kubernetes, and the objects that are not wholly served."""
-    if known is None:
+    if kubernetes is None:
         return {}
-    served = "" if known.ingresses is None else f"; Ingress objects served: {known.ingresses:,}"
-    state = f"may be outdated: {known.reason}" if known.reason else f"watching {known.api}"
-    rows = {f"Ingress {name}": fault for name, fault in _faults_of_objects(known).items()}
-    if api := known.gateway_api:
-        served += f"; Gateways: {api.gateways:,}; their routes: {api.routes:,}"
-        rows |= _faults_of_objects(api)
-    return {"Kubernetes": state + served, **dict(sorted(rows.items()))}
+
+    served_counts = ""
+    if kubernetes.ingresses is not None:
+        served_counts = f"; Ingress objects served: {kubernetes.ingresses:,}"
+    if kubernetes.reason:
+        state = f"may be outdated: {kubernetes.reason}"
+    else:
+        state = f"watching {kubernetes.api}"
+    rows = {f"Ingress {name}": fault for name, fault in _faults_of_objects(kubernetes).items()}
+    if gateway_api := kubernetes.gateway_api:
+        served_counts += (
+            f"; Gateways: {gateway_api.gateways:,}; their routes: {gateway_api.routes:,}"
+        )
+        rows |= _faults_of_objects(gateway_api)
+    return {"Kubernetes": state + served_counts, **dict(sorted(rows.items()))}
 
 
-def _faults_of_objects(known: views.KubernetesView | views.GatewayApiView) -> dict[str, str]:
-    faults = {name: f"partly applied: {'; '.join(each)}" for name, each in known.notes.items()}
-    return faults | {name: f"rejected: {reason}" for name, reason in known.rejected.items()}
+def _faults_of_objects(view: views.KubernetesView | views.GatewayApiView) -> dict[str, str]:
+    """Return, by name, why Kubernetes objects were rejected or only partly applied."""
+    faults = {name: f"partly applied: {'; '.join(notes)}" for name, notes in view.notes.items()}
+    return faults | {name: f"rejected: {reason}" for name, reason in view.rejected.items()}
 
 
 def _certificates(certificates: Iterable[views.CertificateView]) -> dict[str, str]:
-    """Describe the certificates that the cluster orders automatically."""
+    """Describe the certificates that the cluster orders automatically, by ACME."""
     rows = {}
-    for each in certificates:
-        ends = each.ends
-        again = plain_text.moment(each.next_order)
-        line = (
-            f"valid until {plain_text.moment(ends)}"
-            if ends
-            else "none yet, clients see a self-signed or an earlier one"
-        )
-        names = each.names[:NAMES_SHOWN]
-        more = len(each.names) - NAMES_SHOWN
-        if each.ordered_by:
-            line += f"; {each.ordered_by} is ordering one now"
-        elif each.reason:
-            line += f"; next attempt at {again}, or soon after `meshlb reload`"
+    for certificate in certificates:
+        expires_at = certificate.ends
+        next_order_at = plain_text.moment(certificate.next_order)
+        if expires_at:
+            line = f"valid until {plain_text.moment(expires_at)}"
         else:
-            line += f"; the next one will be ordered at {again}"
-        if each.reason:
-            line += f"; failed for {', '.join(each.names)}: {each.reason}"
-        rows[f"certificate {', '.join(names)}" + (f" and {more} more" if more > 0 else "")] = line
+            line = "none yet, clients see a self-signed or an earlier one"
+
+        # `reason` says why the last order has failed.
+        if certificate.ordered_by:
+            line += f"; {certificate.ordered_by} is ordering one now"
+        elif certificate.reason:
+            line += f"; next attempt at {next_order_at}, or soon after `meshlb reload`"
+        else:
+            line += f"; the next one will be ordered at {next_order_at}"
+        if certificate.reason:
+            line += f"; failed for {', '.join(certificate.names)}: {certificate.reason}"
+
+        names = certificate.names[:NAMES_SHOWN]
+        hidden_count = len(certificate.names) - NAMES_SHOWN
+        suffix = f" and {hidden_count} more" if hidden_count > 0 else ""
+        rows[f"certificate {', '.join(names)}" + suffix] = line
     return rows
 
 
 def _earlier(processes: Iterable[views.EarlierProcessView]) -> dict[str, str]:
     """Describe the processes that still have connections from before an upgrade."""
     return {
-        f"earlier process {each.pid}": (
-            f"{each.connections:,} connection{'' if each.connections == 1 else 's'} left"
-            f" since {each.since}, meshlb {each.version}"
+        f"earlier process {process.pid}": (
+            f"{process.connections:,} connection{'' if process.connections == 1 else 's'} left"
+            f" since {process.since}, meshlb {process.version}"
         )
-        for each in processes
+        for process in processes
     }
 
 
@@ -216,9 +251,9 @@ def _values(values: views.ValuesView | None) -> str | None:
     """Describe the values that Redis clients have stored, if the node keeps any."""
     if values is None:
         return None
-    room = f"{show.size(values.size_bytes)} of {show.size(values.room_bytes)}"
+    space_used = f"{show.size(values.size_bytes)} of {show.size(values.room_bytes)}"
     voters = ", ".join(values.voters) or "none yet"
-    text = f"{values.keys:,} in the cluster, {room}; voters: {voters}"
+    text = f"{values.keys:,} in the cluster, {space_used}; voters: {voters}"
     if not values.written:
         return f"{text}; cannot be saved, so this node does not vote: {values.reason}"
     return text if values.in_sync else f"{text}; catching up"
@@ -231,8 +266,11 @@ def members(client: AdminClient, as_json: bool) -> None:
 
     Requests and CPU are averages over ten seconds. CPU includes the workers, and 100% is one core.
     """
-    answer = client.ask("/v1/members", details="true")
-    show_json(answer) if as_json else show.members(decode_each(views.MemberView, answer["members"]))
+    response = client.ask("/v1/members", details="true")
+    if as_json:
+        show_json(response)
+    else:
+        show.members(decode_each(views.MemberView, response["members"]))
 
 
 @click.command()
@@ -243,18 +281,20 @@ def pools(client: AdminClient, as_json: bool, pool: str | None) -> None:
 
     Connections are requests in flight and tunnels. A `+` marks a figure that lacks a node.
     """
-    answer = client.ask("/v1/pools")
+    response = client.ask("/v1/pools")
     if pool is not None:
-        known = {each["name"]: each for each in answer["pools"]}
-        if pool not in known:
-            there = ", ".join(known) or "none"
-            raise CommandUsageError(f"there is no pool {pool!r}; the node has: {there}")
-        answer = {**answer, "pools": [known[pool]]}
+        pools_by_name = {view["name"]: view for view in response["pools"]}
+        if pool not in pools_by_name:
+            pool_names = ", ".join(pools_by_name) or "none"
+            raise CommandUsageError(f"there is no pool {pool!r}; the node has: {pool_names}")
+        response = {**response, "pools": [pools_by_name[pool]]}
+
     if as_json:
-        show_json(answer)
+        show_json(response)
         return
-    nodes = decode(views.CountedNodesView, answer["nodes"]) if "nodes" in answer else None
-    show.pools(decode_each(views.PoolView, answer["pools"]), nodes)
+    # `nodes` says whose load is in the figures; releases up to 0.2.0 do not send it.
+    nodes = decode(views.CountedNodesView, response["nodes"]) if "nodes" in response else None
+    show.pools(decode_each(views.PoolView, response["pools"]), nodes)
 
 
 @click.command()
@@ -277,8 +317,11 @@ def pins(
         params["pool"], params["backend"] = the_backend(client, pool, backend)
     elif pool is not None:
         params["pool"] = pool
-    answer = client.ask("/v1/pins", **params)
-    show_json(answer) if as_json else show.pins(decode_each(views.PinView, answer["pins"]))
+    response = client.ask("/v1/pins", **params)
+    if as_json:
+        show_json(response)
+    else:
+        show.pins(decode_each(views.PinView, response["pins"]))
 
 
 @click.command()
@@ -310,7 +353,9 @@ def explain(
     if key is None and url is None:
         raise CommandUsageError("name the KEY of a session, or a URL with --url, or both")
     if url is not None and "://" not in url and url.find("/") > 0:
-        url = f"http://{url}"  # Routes are shown as HOST/PATH.
+        url = f"http://{url}"  # Accept HOST/PATH, the form in which routes are shown.
+
+    # With `--json` only one document is printed, and that is the key's if there is a key.
     if url is not None and not (as_json and key is not None):
         routes = client.ask("/v1/routes", url=url, client=address or "")
         if as_json:
@@ -319,49 +364,67 @@ def explain(
             show.routes(decode_each(views.RouteView, routes["routes"]))
     if key is None:
         return
+
+    # If the route splits sessions between pools, the URL does not say which pool has the pin.
     if pool is None and url is not None and not is_split(client, url):
         pool = the_pool_for(client, url)
         if pool == FORWARD and " " not in key:
+            # A forward proxy's key is `CLIENT HOST:PORT`, and its route is that destination.
             key += " " + ask_routes(client, url)[0].route
-    answer = _explanation(client, pool, key)
-    show_json(answer) if as_json else _show_explanation(decode(views.Explanation, answer))
+
+    response = _explanation(client, pool, key)
+    if as_json:
+        show_json(response)
+    else:
+        _show_explanation(decode(views.Explanation, response))
 
 
-def _show_explanation(answer: views.Explanation) -> None:
-    copy = f"with a copy at {answer.backup}" if answer.backup else "without a backup"
-    state = ", ".join(filter(None, (answer.backend_state, answer.reserve)))
-    facts = {
-        "backend": f"{answer.backend} ({state}) of pool {answer.pool}",
-        "address": answer.endpoint,
-        "recognised by": answer.rule or answer.by,
-        "pinned by": f"{answer.made_by}, {plain_text.moment(answer.made_at)}",
-        "moved": show.times(answer.epoch),
-        "rank": RANKS.get(answer.rank, answer.rank),
-        "expires in": f"{plain_text.duration(answer.expires_in_s)}, unless used",
-        "kept by": f"{answer.home}, {copy}" if answer.home else None,
+def _show_explanation(explanation: views.Explanation) -> None:
+    """Print the pin of a session, and its history."""
+    # Two nodes keep each pin: its primary (`home`) and its `backup`.
+    backup_note = (
+        f"with a copy at {explanation.backup}" if explanation.backup else "without a backup"
+    )
+    # `reserve` says why new sessions begin at other backends, if they do.
+    state = ", ".join(filter(None, (explanation.backend_state, explanation.reserve)))
+    rows = {
+        "backend": f"{explanation.backend} ({state}) of pool {explanation.pool}",
+        "address": explanation.endpoint,
+        "recognised by": explanation.rule or explanation.by,
+        "pinned by": f"{explanation.made_by}, {plain_text.moment(explanation.made_at)}",
+        "moved": show.times(explanation.epoch),  # The epoch counts how often it was pinned again.
+        "rank": RANKS.get(explanation.rank, explanation.rank),
+        "expires in": f"{plain_text.duration(explanation.expires_in_s)}, unless used",
+        "kept by": f"{explanation.home}, {backup_note}" if explanation.home else None,
     }
-    if not answer.made_by:
-        facts["pinned by"] = None
-        facts["rank"] = "none: only the cookie names the backend, until it comes back"
-    show.facts(facts | _facts_of_room(answer.room) if answer.room else facts)
-    for change in answer.history:
+    if not explanation.made_by:  # There is no pin in the stick table yet.
+        rows["pinned by"] = None
+        rows["rank"] = "none: only the cookie names the backend, until it comes back"
+    if explanation.room:
+        rows |= _facts_of_room(explanation.room)
+
+    show.facts(rows)
+    for change in explanation.history:
         plain_text.line(f"{plain_text.moment(change.at)}  {change.what}")
 
 
 def _facts_of_room(room: views.RoomView) -> dict[str, str | None]:
-    facts: dict[str, str | None] = {}
+    """Return a row for each node with its connections for a key that many clients share."""
+    rows: dict[str, str | None] = {}
     for node, counts in room.connections.items():
-        places = (f"{count} to {backend}" for backend, count in sorted(counts.items()))
-        facts[f"connections at {node}"] = ", ".join(places) or "none"
+        per_backend = (f"{count} to {backend}" for backend, count in sorted(counts.items()))
+        rows[f"connections at {node}"] = ", ".join(per_backend) or "none"
     for node, why in room.missing.items():
-        facts[f"connections at {node}"] = f"unknown: {why}"
-    return facts
+        rows[f"connections at {node}"] = f"unknown: {why}"
+    return rows
 
 
 def _explanation(client: AdminClient, pool: str | None, key: str) -> Any:
+    """Return the node's JSON explanation of the pin of `key`."""
     try:
         return client.ask("/v1/explain", pool=the_pool_of_key(client, pool, key), key=key)
     except NodeRefusedError as refusal:
+        # The access log shows both hashed keys and request ids as 32 hexadecimal digits.
         if refusal.code != "no_pin" or not re.fullmatch("[0-9a-f]{32}", key):
             raise
         raise NodeRefusedError(f"{refusal}. {NO_PIN_HINT}", code=refusal.code) from None
@@ -374,12 +437,12 @@ def _explanation(client: AdminClient, pool: str | None, key: str) -> Any:
 )
 def heals(client: AdminClient, as_json: bool, shows_all: bool) -> None:
     """List healed partitions, and the pins that moved."""
-    answer = client.ask("/v1/heals")
+    response = client.ask("/v1/heals")
     if as_json:
-        show_json(answer)
-    elif healed := decode_each(views.HealedPartitionView, answer["heals"]):
+        show_json(response)
+    elif healed := decode_each(views.HealedPartitionView, response["heals"]):
         show.healed_partitions(healed, moves_max=None if shows_all else show.MOVES_SHOWN)
     else:
         status = ask_status(client)
-        ago = plain_text.duration(status.uptime_s)
-        plain_text.line(f"no partition has ended since {status.node} started, {ago} ago")
+        uptime = plain_text.duration(status.uptime_s)
+        plain_text.line(f"no partition has ended since {status.node} started, {uptime} ago")

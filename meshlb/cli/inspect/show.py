@@ -1,6 +1,8 @@
-"""The admin API's answers as people read them: tables, lines, durations and times.
+"""Prints the admin API's responses for people, as tables and lines.
 
-Marks such as `#` and `?` before a column's name control its layout; see `cli.console.Column`.
+The heading of a column may begin with marks that control its layout (see `cli.console.Column`): `#`
+aligns numbers to the right, `~` lets cells wrap, and a narrow terminal drops `?` columns first and
+`!` columns next. A pin is an entry of the stick table.
 """
 
 from collections.abc import Mapping, Sequence
@@ -54,6 +56,7 @@ STYLES = {
     "left": "dim",
     "maintenance": "dim",
 }
+"""The colour of each state of a member, a backend or a secret, and of each rank of a pin."""
 
 
 def facts(*groups: Mapping[str, str | Text | None]) -> None:
@@ -62,10 +65,11 @@ def facts(*groups: Mapping[str, str | Text | None]) -> None:
     Values that are None or empty are skipped.
     """
     table = TextTable("", "~", has_header=False)
-    for number, named in enumerate(each for each in groups if any(each.values())):
-        if number:
+    non_empty_groups = (group for group in groups if any(group.values()))
+    for index, rows in enumerate(non_empty_groups):
+        if index > 0:
             table.add_row("", "")
-        for name, value in named.items():
+        for name, value in rows.items():
             if value:
                 table.add_row(Text(name, "dim"), value)
     show(table)
@@ -77,7 +81,10 @@ def backend_state(backend: BackendView) -> str:
 
 
 def member_state(member: MemberView) -> str:
-    """Return the state of a member; `alive` only if it is neither drained, sick nor unready."""
+    """Return the state of a member; `alive` only if it is neither drained, sick nor unready.
+
+    A sick member is degraded, and has left some of its duties to others.
+    """
     if member.state != "alive":
         return member.state
     return member.condition or ("sick" if member.duties_given_up else "alive")
@@ -106,15 +113,15 @@ def times(count: int) -> str:
     return {0: "never", 1: "once"}.get(count, f"{count} times")
 
 
-def members(listed: Sequence[MemberView]) -> None:
+def members(member_views: Sequence[MemberView]) -> None:
     """Print the members, with this node marked."""
-    show(members_table(listed))
-    for member in listed:
+    show(members_table(member_views))
+    for member in member_views:
         if duties := ", ".join(member.duties_given_up):
             line(f"{member.name} has given up duties: {duties}; see `meshlb status`")
 
 
-def members_table(listed: Sequence[MemberView]) -> TextTable:
+def members_table(member_views: Sequence[MemberView]) -> TextTable:
     """Return a table with a row for each member; scripts rely on the order of its columns."""
     table = TextTable(
         "member",
@@ -130,14 +137,14 @@ def members_table(listed: Sequence[MemberView]) -> TextTable:
         "!#CPU",
         "",
     )
-    for member in listed:
+    for member in member_views:
         name = Text(member.name, "bold" if member.is_self else "")
         if member.is_self:
             name.append(" (this node)", "dim")
-        condition = state(member_state(member))
+        detailed_state = state(member_state(member))
         table.add_row(
             name,
-            Text(member.state, condition.style),
+            Text(member.state, detailed_state.style),
             duration(member.for_s),
             Text(member.address),
             _stick_table(member),
@@ -145,61 +152,67 @@ def members_table(listed: Sequence[MemberView]) -> TextTable:
             str(member.incarnation),
             Text(member.boot_id, "dim"),
             *_member_load(member),
-            "" if condition.plain == member.state else condition,
+            # The unnamed last column has "drained", "sick" or "unready", if that applies.
+            "" if detailed_state.plain == member.state else detailed_state,
         )
     return table
 
 
 def _member_load(member: MemberView) -> list[Text]:
-    unknown = Text("" if member.witness or member.state in ("dead", "left") else "unknown", "dim")
+    """Return the cells for a member's requests per second, connections and CPU."""
+    has_no_load = member.witness or member.state in ("dead", "left")
+    unknown = Text("" if has_no_load else "unknown", "dim")
     figures = (member.requests_per_s, ",.1f"), (member.connections, ","), (member.cpu_cores, ".0%")
-    return [unknown if value is None else Text(format(value, form)) for value, form in figures]
+    return [unknown if value is None else Text(format(value, spec)) for value, spec in figures]
 
 
 def _stick_table(member: MemberView) -> Text:
-    """Describe a member's stick table, by its own report and by the last comparison."""
+    """Describe a member's stick table, by its own report and its last comparison with ours."""
     if member.state in ("dead", "left"):
         return Text("unknown", "dim")
     if member.witness:
         return Text("none (witness)")
     if not member.synced:
         return Text("behind", "yellow")
-    sync = member.sync
-    if sync is None:
+    comparison = member.sync
+    if comparison is None:  # The member is this node, or has not been compared with it yet.
         return Text("in sync")
-    ago = f"as of {ago_of(sync.age_s)}"
-    if not sync.differing_keys:
+    ago = f"as of {ago_of(comparison.age_s)}"
+    if not comparison.differing_keys:
         return Text(f"in sync {ago}")
-    return Text(f"{sync.differing_keys:,} keys differed {ago}", "yellow")
+    return Text(f"{comparison.differing_keys:,} keys differed {ago}", "yellow")
 
 
 def table_of(status: StatusView) -> str:
     """Describe a node's own stick table, and its last comparison with a peer."""
     if not status.in_sync:
         return "behind"
-    if not status.sync:
+    if not status.sync:  # There has been no comparison with a peer.
         return "in sync"
-    alike = [(sync.age_s, peer) for peer, sync in status.sync.items()]
-    differing = sum(sync.differing_keys for sync in status.sync.values())
-    age_s, peer = min(alike)
-    if differing == 0:
+    comparison_ages = [(sync.age_s, peer) for peer, sync in status.sync.items()]
+    differing_keys = sum(sync.differing_keys for sync in status.sync.values())
+    age_s, peer = min(comparison_ages)
+    if differing_keys == 0:
         return f"in sync, equal to that of {peer} as of {ago_of(age_s)}"
-    return f"in sync; {differing:,} keys differed when last compared, see `meshlb members`"
+    return f"in sync; {differing_keys:,} keys differed when last compared, see `meshlb members`"
 
 
-def healed_partitions(listed: Sequence[HealedPartitionView], *, moves_max: int | None) -> None:
-    """Print the healed partitions, latest first: who came back, and which pins moved."""
-    for partition in reversed(listed):
+def healed_partitions(partitions: Sequence[HealedPartitionView], *, moves_max: int | None) -> None:
+    """Print the healed partitions, latest first: who came back, and which pins moved.
+
+    At most `moves_max` moves are listed for each partition; None means all that were recorded.
+    """
+    for partition in reversed(partitions):
         names = ", ".join(partition.members)
-        state_now = "" if partition.over else ", still merging"
+        merging_note = "" if partition.over else ", still merging"
         count = partition.pins_moved
-        line(f"{moment(partition.at)}  {names} came back{state_now}; {moved(count)}")
-        shown = partition.moves[:moves_max]
-        for move in shown:
-            gone_to = move.moved_to or "unpinned"
-            line(f"  {move.key}  pool {move.pool}  {move.moved_from} → {gone_to}")
-        if more := count - len(shown):
-            line(f"  and {more:,} more")
+        line(f"{moment(partition.at)}  {names} came back{merging_note}; {moved(count)}")
+        shown_moves = partition.moves[:moves_max]
+        for move in shown_moves:
+            destination = move.moved_to or "unpinned"
+            line(f"  {move.key}  pool {move.pool}  {move.moved_from} → {destination}")
+        if hidden_count := count - len(shown_moves):
+            line(f"  and {hidden_count:,} more")
 
 
 def moved(count: int) -> str:
@@ -207,9 +220,12 @@ def moved(count: int) -> str:
     return f"{count:,} pin{'' if count == 1 else 's'} moved" if count else "no pin moved"
 
 
-def pools(listed: Sequence[PoolView], nodes: CountedNodesView | None = None) -> None:
-    """Print a table per pool, and which nodes were counted; nodes up to 0.2.0 send no `nodes`."""
-    for pool in listed:
+def pools(pool_views: Sequence[PoolView], nodes: CountedNodesView | None = None) -> None:
+    """Print a table for each pool, and which nodes are counted in its figures.
+
+    `nodes` is None for a node of a release up to 0.2.0, which does not report that.
+    """
+    for pool in pool_views:
         show(pool_table(pool, nodes), *_stickiness(pool.sessions))
     show(*whose_figures(nodes))
 
@@ -218,53 +234,63 @@ def _stickiness(sessions: SessionsView | None) -> list[Text]:
     """Return a line on the sessions of a sticky pool, if it has been used lately."""
     if sessions is None:
         return []
-    moved = sessions.moved
+    moves_by_reason = sessions.moved
+    # A request is keyless if it has no session key, such as a cookie.
     total = sessions.known + sessions.new + sessions.keyless
-    line = f"sessions moved: {sum(moved.values()):,}"
-    if moved:
-        line += f" ({', '.join(f'{why}: {count:,}' for why, count in moved.items())})"
+    text = f"sessions moved: {sum(moves_by_reason.values()):,}"
+    if moves_by_reason:
+        reasons = ", ".join(f"{reason}: {count:,}" for reason, count in moves_by_reason.items())
+        text += f" ({reasons})"
     if total:
-        share = 100 * sessions.known // total
-        line = f"requests with a known session: {share} % of {total:,}; {line}"
-    return [Text(line)] if total or moved else []
+        percent_known = 100 * sessions.known // total
+        text = f"requests with a known session: {percent_known} % of {total:,}; {text}"
+    return [Text(text)] if total or moves_by_reason else []
 
 
 def whose_figures(nodes: CountedNodesView | None) -> list[Text]:
-    """Return the lines that say which nodes a table of pools is about."""
+    """Return the lines that say which nodes' load is in the figures of the pool tables."""
     if nodes is None:
         text = "figures are of all live nodes, states as this node sees them; it is too old to say"
         return [Text(f"{text} which nodes are missing, or which connections are tunnels", "dim")]
     counted = nodes.counted
     lines = []
     if len(counted) > 1 or nodes.missing:
-        whose = f"all {len(counted)} nodes" if not nodes.missing else ", ".join(counted)
-        lines.append(Text(f"figures are of {whose}, states as {nodes.this} sees them", "dim"))
-    for name, why in nodes.missing.items():
-        lines.append(Text(f"+ {name} is not counted: {why}", "yellow"))
-    if older := ", ".join(nodes.older):
-        lines.append(Text(f"+ too old to say which connections are tunnels: {older}", "yellow"))
+        counted_text = f"all {len(counted)} nodes" if not nodes.missing else ", ".join(counted)
+        lines.append(
+            Text(f"figures are of {counted_text}, states as {nodes.this} sees them", "dim")
+        )
+    for name, reason in nodes.missing.items():
+        lines.append(Text(f"+ {name} is not counted: {reason}", "yellow"))
+    if old_node_names := ", ".join(nodes.older):
+        lines.append(
+            Text(f"+ too old to say which connections are tunnels: {old_node_names}", "yellow")
+        )
     return lines
 
 
 def pool_table(pool: PoolView, nodes: CountedNodesView | None = None) -> TextTable:
     """Return a table with a row for each backend; a figure that lacks some nodes has a `+`."""
-    more = "+" if nodes and nodes.missing else ""
-    more_tunnels = "+" if nodes and nodes.older else more
-    found = pool.discovery
+    lower_bound_mark = "+" if nodes and nodes.missing else ""
+    # `nodes.older` are the nodes whose release does not count tunnels separately.
+    tunnels_mark = "+" if nodes and nodes.older else lower_bound_mark
+    discovery = pool.discovery
     title = pool.name
-    if found is not None:
-        title += f", from {found.source}" + (f" ({found.reason})" if found.reason else "")
-    names = ("backend", "state", "~address", "?#weight", "#connections", "?#tunnels", "#pins")
-    lately = ("?#requests", "?#errors", "?#median", "?#95 %")
-    table = TextTable(*names, *lately, "~", title=title)
+    if discovery is not None:
+        title += f", from {discovery.source}"
+        if discovery.reason:
+            title += f" ({discovery.reason})"
+
+    columns = ("backend", "state", "~address", "?#weight", "#connections", "?#tunnels", "#pins")
+    recent_columns = ("?#requests", "?#errors", "?#median", "?#95 %")
+    table = TextTable(*columns, *recent_columns, "~", title=title)
     for backend in pool.backends:
         table.add_row(
             Text(backend.name),
             state(backend_state(backend)),
             Text(" ".join([backend.address, *map("({})".format, backend.endpoints)])),
             str(backend.weight),
-            _connections(backend, pool.max_connections, more),
-            "" if backend.lacks("cluster") else f"{backend.cluster.tunnels:,}{more_tunnels}",
+            _connections(backend, pool.max_connections, lower_bound_mark),
+            "" if backend.lacks("cluster") else f"{backend.cluster.tunnels:,}{tunnels_mark}",
             f"{backend.pins:,}",
             *_recent_requests(backend),
             Text(_why(backend), "dim"),
@@ -282,10 +308,15 @@ def load_of(backend: BackendView) -> ClusterLoadView:
     )
 
 
-def _connections(backend: BackendView, most: int | None, more: str) -> str:
-    """Format the requests in flight and the tunnels of all nodes, and the limit if there is one."""
+def _connections(backend: BackendView, limit: int | None, more: str) -> str:
+    """Format the connections (requests in flight and tunnels) of all nodes to a backend.
+
+    `limit` is the pool's `max_connections`, if any.
+
+    `more` is "+" if some nodes are not counted, and otherwise empty.
+    """
     load = load_of(backend)
-    text = f"{load.connections:,}{more}" + ("" if most is None else f" of {most:,}")
+    text = f"{load.connections:,}{more}" + ("" if limit is None else f" of {limit:,}")
     return text + (f", {load.waiting:,}{more} waiting" if load.waiting else "")
 
 
@@ -310,81 +341,90 @@ def latency(seconds: float | None) -> str:
 
 
 def _why(backend: BackendView) -> str:
-    """Explain a backend's state by its override, its last probe, and why it is in reserve."""
-    reasons = [each for each in (backend.reason, backend.reserve) if each]
+    """Return the reasons for a backend's state, such as an override or its last health check."""
+    # `reserve` says why new sessions avoid a backend although it is up: it is a backup, or is in
+    # another zone.
+    reasons = [reason for reason in (backend.reason, backend.reserve) if reason]
     if backend_state(backend) == "failing":
         reasons.insert(0, legible(backend.failing))
     if backend.warmth < 1:
         reasons.append(f"slow start: {100 * backend.warmth:.0f} % of its share")
-    if (weight := backend.weight_override) is not None:
-        origin = f"set by an operator at {weight.by}, {moment(weight.at)}"
+
+    if (weight_override := backend.weight_override) is not None:
+        origin = f"set by an operator at {weight_override.by}, {moment(weight_override.at)}"
         reasons.append(f"weight {origin} (configured: {backend.configured_weight})")
-    override = backend.order
-    if override is not None and override.state != "up":
-        reasons.insert(0, f"set by an operator at {override.by}, {moment(override.at)}")
+    state_override = backend.order
+    if state_override is not None and state_override.state != "up":
+        reasons.insert(0, f"set by an operator at {state_override.by}, {moment(state_override.at)}")
     return "; ".join(reasons)
 
 
-def routes(listed: Sequence[RouteView]) -> None:
+def routes(route_views: Sequence[RouteView]) -> None:
     """Print for each listener the route that a request takes there, and what the route does."""
-    for route in listed:
-        if route.protocol == "forward":
+    for route in route_views:
+        if route.protocol == "forward":  # At a forward proxy, `route.route` is the destination.
             line(f"listener {route.listener}, destination {route.route} → {route.status}")
             line(f"  {route.action}")
             continue
-        by = f"route {route.route}" if route.route else "any host and path"
+
+        matched = f"route {route.route}" if route.route else "any host and path"
         split = route.split
         if route.is_refused:
-            end = "refused, because of `from` or `not_from`"
+            outcome = "refused, because of `from` or `not_from`"
         elif route.pool is not None:
-            end = f"pool {route.pool}"
+            outcome = f"pool {route.pool}"
         elif split:
-            end = f"the pool of its session; new sessions: {split_wording.summary(split)}"
+            outcome = f"the pool of its session; new sessions: {split_wording.summary(split)}"
         elif route.location:
-            end = f"{route.status}, to {route.location}"
+            outcome = f"{route.status}, to {route.location}"
         elif route.needs_certificate:  # Nodes up to 0.3.0 do not report it.
-            end = f"{route.status}, unless the client has a certificate"
-        elif (route.status or 0) < HTTPStatus.BAD_REQUEST:
-            end = str(route.status)
+            outcome = f"{route.status}, unless the client has a certificate"
+        elif (route.status or 0) < HTTPStatus.BAD_REQUEST:  # The node responds itself.
+            outcome = str(route.status)
         elif route.route or route.status != NOT_FOUND:
-            end = f"{route.status}, refused"
+            outcome = f"{route.status}, refused"
         else:
-            by = "no route"
-            end = str(route.status)
-        if route.protocol != "http":  # Nodes up to 0.3.2 explain only HTTP.
-            by = f"server name {route.route}" if route.route else route.protocol.upper()
-            line(f"listener {route.listener}, {by} → {end}")
-            for each in () if route.is_refused else (*route.filters, route.action):
-                line(f"  {each}")
+            matched = "no route"
+            outcome = str(route.status)
+
+        if route.protocol != "http":  # TCP or UDP. Nodes up to 0.3.2 explain only HTTP.
+            matched = f"server name {route.route}" if route.route else route.protocol.upper()
+            line(f"listener {route.listener}, {matched} → {outcome}")
+            if not route.is_refused:
+                for step in (*route.filters, route.action):
+                    line(f"  {step}")
             continue
-        line(f"listener {route.listener}, {by} → {end}")
+
+        line(f"listener {route.listener}, {matched} → {outcome}")
         if route.action:
-            for each in (*route.filters, route.action, _carrier(route)):
-                line(f"  {each}")
-        elif (route.pool or split) and not route.lacks("compiled"):  # Up to 0.3.2: only pools.
+            for step in (*route.filters, route.action, _carrier(route)):
+                line(f"  {step}")
+        elif (route.pool or split) and not route.lacks("compiled"):
+            # Nodes up to 0.3.2 send no `action`, and explain only routes to pools.
             line(f"  {_carrier(route)}")
-        for passed in route.passed:  # Nodes up to 0.2.0.dev0 do not report it.
-            name = passed.route or "for any host and path"
-            line(f"  skipped route {name}, because of its {passed.why}")
-    if not listed:
+        for skipped in route.passed:  # Nodes up to 0.2.0.dev0 do not report it.
+            name = skipped.route or "for any host and path"
+            line(f"  skipped route {name}, because of its {skipped.why}")
+    if not route_views:
         line("the node has no listener for this URL")
 
 
 def _carrier(route: RouteView) -> str:
-    """Say whether a request uses the fast path, and if not, why."""
+    """Say whether a request uses the fast path in C, and if it does not, why."""
     reason = route.python_reason
     if route.compiled:
+        # With a reason, the route tries static files first, and Python serves those that exist.
         return "uses the fast path, unless there is such a file" if reason else "uses the fast path"
     if route.obstacle:
         return f"runs in Python, at several times the CPU, because of `{route.obstacle}`"
-    if (route.pool or "").startswith("@"):
+    if (route.pool or "").startswith("@"):  # A built-in pool, such as `@files`.
         return "runs in Python, because the node responds itself"
     if reason and reason != "not_compiled":
         return f"runs in Python; meshlb_python_requests_total counts it as `{reason}`"
     return "runs in Python, because the node has no fast path; see `meshlb doctor`"
 
 
-def pins(listed: Sequence[PinView]) -> None:
+def pins(pin_views: Sequence[PinView]) -> None:
     """Print a table with a row for each pin."""
     table = TextTable(
         "key (hashed)",
@@ -396,7 +436,7 @@ def pins(listed: Sequence[PinView]) -> None:
         "?#moves",
         "?#expires in",
     )
-    for pin in listed:
+    for pin in pin_views:
         table.add_row(
             Text(pin.key),
             Text(pin.pool),
@@ -404,17 +444,20 @@ def pins(listed: Sequence[PinView]) -> None:
             pin.rule or pin.by,
             state(pin.rank),
             Text(pin.made_by),
-            str(pin.epoch),
+            str(pin.epoch),  # The epoch counts how often the key was pinned again.
             duration(pin.expires_in_s),
         )
     show(table)
 
 
-def keys(listed: Sequence[KeyView]) -> None:
-    """Print a table with a row for each secret and a column for each member."""
-    members = list(dict.fromkeys(name for key in listed for name in key.members))
-    table = TextTable("key", *members)
-    for key in listed:
-        uses = [state(key.members.get(name, "unknown")) for name in members]
-        table.add_row(Text(key.id, "bold" if key.sealing else ""), *uses)
+def keys(key_views: Sequence[KeyView]) -> None:
+    """Print a table with a row for each of the cluster's secrets and a column for each member.
+
+    The secret with which this node encrypts ("seals") is bold.
+    """
+    member_names = list(dict.fromkeys(name for key in key_views for name in key.members))
+    table = TextTable("key", *member_names)
+    for key in key_views:
+        state_cells = [state(key.members.get(name, "unknown")) for name in member_names]
+        table.add_row(Text(key.id, "bold" if key.sealing else ""), *state_cells)
     show(table)

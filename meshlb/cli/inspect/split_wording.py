@@ -1,11 +1,14 @@
-"""Formats a split's weights and shares for `meshlb split`, `status` and `explain`."""
+"""Formats a split's weights and shares for `meshlb split`, `status` and `explain`.
+
+A split is a route's division of new sessions between several pools, as for a canary release.
+"""
 
 from meshlb.views import SplitPoolView, SplitView
 
 
 def summary(split: SplitView) -> str:
     """Return the shares of a split in one line."""
-    if not split.routes:
+    if not split.routes:  # The weights that an operator has set have outlived their route.
         return (
             f"no route has it any more, but a new one would get {weights(split)};"
             f" run `meshlb split --reset {split.name}`"
@@ -18,12 +21,12 @@ def summary(split: SplitView) -> str:
 
 
 def weights(split: SplitView) -> str:
-    """Return the weights in force as arguments of `meshlb split`: "stable=95 canary=5"."""
+    """Return the current weights as arguments of `meshlb split`: "stable=95 canary=5"."""
     return " ".join(f"{pool.name}={pool.weight}" for pool in split.pools)
 
 
 def percent(share: float) -> str:
-    """Format a share, to a tenth of a percent."""
+    """Format a share between 0 and 1 as a percentage, to a tenth of a percent."""
     return f"{share * 100:.1f}".removesuffix(".0") + " %"
 
 

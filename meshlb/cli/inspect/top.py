@@ -1,6 +1,6 @@
 """`meshlb top`: the health, traffic, members, backends and events of a node, live in the terminal.
 
-The layout fits 80 x 24, and uses more room if there is any.
+The layout fits 80 x 24, and uses more space if there is any.
 """
 
 import contextlib
@@ -36,7 +36,9 @@ POOLS_MAX: Final = 1_000
 EVENTS_SHOWN: Final = 3
 BARS: Final = "▁▂▃▄▅▆▇█"
 CAPTION_WIDTH: Final = 24
+"""The width of the name and the latest value in front of each chart."""
 URGENCY: Final = {"down": 0, "failing": 0, "draining": 1, "maintenance": 1}
+"""The sort order of backends by state; all other states come last."""
 HEADINGS: Final = (
     *("backend", "state", "for", "weight", "conns", "pins", "requests", "errors", "95 %"),
 )
@@ -60,31 +62,36 @@ def top(client: AdminClient, as_json: bool, interval: float) -> None:
         parts = ("status", "members", "pools", "traffic")
         show_json({part: client.ask(f"/v1/{part}") for part in parts})
         return
-    screen = console()
-    if not screen.is_terminal:
-        screen.print(Picture(client, height=None))
-        return
-    first = Picture(client, height=screen.height)
 
-    def follow(live: Live) -> None:
-        picture = first
+    terminal = console()
+    if not terminal.is_terminal:
+        terminal.print(Picture(client, height=None))
+        return
+
+    first_screen = Picture(client, height=terminal.height)
+
+    def refresh_forever(live: Live) -> None:
+        current_screen = first_screen
         while True:
             time.sleep(interval)
             try:
-                picture = Picture(client, height=screen.height)
+                current_screen = Picture(client, height=terminal.height)
             except NodeRefusedError as error:
-                picture.failure = f"{error.format_message()}; retrying"
-            live.update(picture)
+                # Keep the previous screen, with the error in its first line.
+                current_screen.failure = f"{error.format_message()}; retrying"
+            live.update(current_screen)
 
     with (
         _single_keys(),
-        Live(first, console=screen, screen=True, refresh_per_second=FRAMES_PER_SECOND) as live,
+        Live(
+            first_screen, console=terminal, screen=True, refresh_per_second=FRAMES_PER_SECOND
+        ) as live,
     ):
-        # In a thread, so that `q` also works while a frozen node keeps a request waiting.
-        follower = threading.Thread(target=follow, args=(live,), daemon=True)
-        follower.start()
+        # Refresh in a thread, so that `q` also works while a frozen node keeps a request waiting.
+        refresh_thread = threading.Thread(target=refresh_forever, args=(live,), daemon=True)
+        refresh_thread.start()
         if not sys.stdin.isatty():
-            follower.join()
+            refresh_thread.join()  # No key can be pressed, so run until Ctrl-C.
         while os.read(sys.stdin.fileno(), 1) not in (b"q", b"Q", b""):
             pass
 
@@ -95,119 +102,141 @@ def _single_keys() -> Iterator[None]:
     if not sys.stdin.isatty():
         yield
         return
-    before = termios.tcgetattr(sys.stdin)
+    saved_attributes = termios.tcgetattr(sys.stdin)
     try:
         tty.setcbreak(sys.stdin)
         yield
     finally:
         with contextlib.suppress(termios.error):  # The terminal is gone.
-            termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, before)
+            termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, saved_attributes)
 
 
 class Picture:
-    """One screen, whose lines are cut to the terminal's width.
+    """One snapshot of the node as a screen, whose lines are cut to the terminal's width.
 
     Attributes:
-        failure: why the picture is outdated; empty if it is not.
+        failure: why the snapshot is outdated; empty if it is not.
     """
 
     def __init__(self, client: AdminClient, *, height: int | None) -> None:
-        """Ask the node for as much as `height` lines can show; None: for everything."""
+        """Fetch as much from the node as `height` lines can show, or everything if it is None."""
         self.failure = ""
         self._height = height
         self._status = ask_status(client)
         self._findings = health.findings(client, self._status)
         self._members = ask_member_details(client)
         self._traffic = decode_each(TrafficView, client.ask("/v1/traffic")["traffic"])
-        limit = {} if height is None else {"limit": str(min(height, POOLS_MAX))}
-        answer = client.ask("/v1/pools", **limit)
-        self._pools = decode_each(PoolView, answer["pools"])
-        self._missing = decode(CountedNodesView, answer.get("nodes", {})).missing
+        limit_param = {} if height is None else {"limit": str(min(height, POOLS_MAX))}
+        response = client.ask("/v1/pools", **limit_param)
+        self._pools = decode_each(PoolView, response["pools"])
+        self._missing = decode(CountedNodesView, response.get("nodes", {})).missing
         self._events = health.recent_events(client, limit=EVENTS_SHOWN) or []
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Yield the lines; the backends get the room that the other parts leave."""
+        """Yield the lines; the backends get the height that the other parts leave."""
         width = options.max_width
-        above = [*self._head(), *self._charts(width), Text(), self._membership()]
-        above += [Text(), self._scope()]
-        below = [Text(), *map(health.event_line, self._events)] if self._events else []
-        room = None if self._height is None else self._height - len(above) - len(below)
-        if room is not None and room < 2 + EVENTS_SHOWN:
-            room = room + len(below)
-            below = []
-        for line in (*above, *self._backends(width, room), *below):
+        top_lines = [*self._head(), *self._charts(width), Text(), self._membership()]
+        top_lines += [Text(), self._scope()]
+        event_lines = [Text(), *map(health.event_line, self._events)] if self._events else []
+
+        free_lines = (
+            None if self._height is None else self._height - len(top_lines) - len(event_lines)
+        )
+        # If few lines are left for the backends, leave out the events.
+        if free_lines is not None and free_lines < 2 + EVENTS_SHOWN:
+            free_lines = free_lines + len(event_lines)
+            event_lines = []
+
+        for line in (*top_lines, *self._backends(width, free_lines), *event_lines):
             if self._height is not None:
                 line.truncate(width, overflow="ellipsis")
             yield line
 
     def _head(self) -> Iterator[Text]:
+        """Yield the summary of the findings, details of the worst one, and a line on the node."""
         status = self._status
-        verdict = health.verdict(self._findings, health.muted(status))
-        yield Text(self.failure, "bold red") if self.failure else verdict
-        for worst in self._findings[:1]:
-            why = filter(None, worst.causes[:1] or [worst.detail])
-            yield Text(legible(" · ".join([*health.circumstances(worst.incident, status), *why])))
-        facts = [
+        summary = health.verdict(self._findings, health.muted(status))
+        yield Text(self.failure, "bold red") if self.failure else summary
+        if self._findings:
+            worst = self._findings[0]
+            cause = filter(None, worst.causes[:1] or [worst.detail])
+            yield Text(legible(" · ".join([*health.circumstances(worst.incident, status), *cause])))
+
+        node_details = [
             f"cluster {status.cluster}" if status.cluster else "standalone",
             f"{status.pins:,} pins" + ("" if status.in_sync else ", behind"),
             f"up {plain_text.duration(status.uptime_s)}",
             "q quits",
         ]
-        yield Text.assemble((status.node, "bold"), (f" · {' · '.join(facts)}", "dim"))
+        yield Text.assemble((status.node, "bold"), (f" · {' · '.join(node_details)}", "dim"))
         if not self._findings:
-            yield Text()  # The parts below keep their places when a finding appears.
+            yield Text()  # This keeps the parts below from moving when a finding appears.
 
     def _charts(self, width: int) -> Iterator[Text]:
-        points = self._traffic[-max(1, width - CAPTION_WIDTH - 1) :]
+        """Yield bar charts of the latest traffic, with as many samples as fit into `width`."""
+        samples = self._traffic[-max(1, width - CAPTION_WIDTH - 1) :]
         yield Text("traffic of this node, a bar for every 10 s", "dim")
         charts: list[tuple[str, list[float | None], Callable[[float], str], str]] = [
-            ("requests/s", [each.requests_per_s for each in points], "{:,.1f}".format, "cyan"),
-            ("errors/s", [each.errors_per_s for each in points], "{:,.1f}".format, "red"),
-            ("95 % below", [each.p95_s for each in points], show.latency, "blue"),
+            ("requests/s", [sample.requests_per_s for sample in samples], "{:,.1f}".format, "cyan"),
+            ("errors/s", [sample.errors_per_s for sample in samples], "{:,.1f}".format, "red"),
+            ("95 % below", [sample.p95_s for sample in samples], show.latency, "blue"),
         ]
-        for name, values, unit, colour in charts:
-            latest = unit(values[-1]) if values and values[-1] is not None else "-"
+        for name, values, format_value, colour in charts:
+            latest = format_value(values[-1]) if values and values[-1] is not None else "-"
             caption = f"{name}{latest:>{CAPTION_WIDTH - len(name)}} "
             yield Text.assemble(caption, (_bars(values), colour if any(values) else "dim"))
 
     def _membership(self) -> Text:
-        """Return the members by state on one line, those that are alive last."""
-        names: dict[str, list[str]] = {}
-        for member in sorted(self._members, key=lambda each: show.member_state(each) == "alive"):
-            names.setdefault(show.member_state(member), []).append(member.name)
-        parts = (show.state(state) + f": {', '.join(each)}" for state, each in names.items())
+        """Return one line with the members grouped by state; those that are alive come last."""
+        names_by_state: dict[str, list[str]] = {}
+        alive_last = sorted(self._members, key=lambda member: show.member_state(member) == "alive")
+        for member in alive_last:
+            names_by_state.setdefault(show.member_state(member), []).append(member.name)
+        parts = (
+            show.state(state) + f": {', '.join(group)}" for state, group in names_by_state.items()
+        )
         return Text.assemble(("members  ", "bold"), Text(" · ").join(parts))
 
     def _scope(self) -> Text:
+        """Return the line that says which nodes are counted in the backends' figures."""
         missing = ", ".join(self._missing)
-        whose = f"all nodes but {missing}" if missing else "all nodes"
-        return Text(f"states of this node, figures of {whose}", "dim")
+        counted = f"all nodes but {missing}" if missing else "all nodes"
+        return Text(f"states of this node, figures of {counted}", "dim")
 
-    def _backends(self, width: int, room: int | None) -> list[Text]:
-        """Return at most `room` lines: the headings, and the backends that are not up first."""
-        listed = [(pool, each) for pool in self._pools for each in pool.backends]
-        listed.sort(key=lambda both: URGENCY.get(show.backend_state(both[1]), len(URGENCY)))
-        total = sum(self._status.backends.values()) or len(listed)
-        if room is not None and total > room - 1:
-            del listed[max(0, room - 2) :]
-        is_minimum = bool(self._missing)
+    def _backends(self, width: int, free_lines: int | None) -> list[Text]:
+        """Return the table of backends in at most `free_lines` lines; those not up come first."""
+        backends = [(pool, backend) for pool in self._pools for backend in pool.backends]
+        backends.sort(key=lambda pair: URGENCY.get(show.backend_state(pair[1]), len(URGENCY)))
+        # The response may have been cut by `limit`, so take the total from the status.
+        total = sum(self._status.backends.values()) or len(backends)
+        # The headings take one line, and "and N more" takes another.
+        if free_lines is not None and total > free_lines - 1:
+            del backends[max(0, free_lines - 2) :]
+
+        is_lower_bound = bool(self._missing)
         rows = [[Text(heading, "bold") for heading in HEADINGS]]
-        rows += [_cells(pool, backend, is_minimum=is_minimum) for pool, backend in listed]
+        rows += [_cells(pool, backend, is_minimum=is_lower_bound) for pool, backend in backends]
         lines = _aligned(rows, width)
-        if total > len(listed):
-            lines.append(Text(f"and {total - len(listed):,} more; see `meshlb pools`", "dim"))
+        if total > len(backends):
+            lines.append(Text(f"and {total - len(backends):,} more; see `meshlb pools`", "dim"))
         return lines
 
 
 def _cells(pool: PoolView, backend: BackendView, *, is_minimum: bool) -> list[Text]:
-    """Return a backend's cells for `HEADINGS`; nodes up to 0.2.0 lack `for_s`."""
-    has_time = show.backend_state(backend) != "failing" and not backend.lacks("for_s")
+    """Return a backend's cells, in the order of `HEADINGS`.
+
+    With `is_minimum`, some nodes are not counted, and the connections get a `+`.
+    """
+    # `for_s` is the age of the health state, not of "failing". Nodes up to 0.2.0 do not send it.
+    has_state_age = show.backend_state(backend) != "failing" and not backend.lacks("for_s")
+    mark = "+" if is_minimum else ""
     return [
         Text(f"{pool.name}/{backend.name}"),
         show.state(show.backend_state(backend)),
-        Text(" ".join(plain_text.duration(backend.for_s).split()[:2]) if has_time else ""),
+        # Keep only the largest unit of the duration.
+        Text(" ".join(plain_text.duration(backend.for_s).split()[:2]) if has_state_age else ""),
         Text(str(backend.weight)),
-        Text(f"{show.load_of(backend).connections:,}{'+' * is_minimum}"),
+        Text(f"{show.load_of(backend).connections:,}{mark}"),
         Text(f"{backend.pins:,}"),
         Text(f"{backend.requests:,}"),
         Text(f"{backend.errors:,}", "bold red" if backend.errors else ""),
@@ -218,10 +247,13 @@ def _cells(pool: PoolView, backend: BackendView, *, is_minimum: bool) -> list[Te
 def _aligned(rows: Sequence[Sequence[Text]], width: int) -> list[Text]:
     """Return a line for each row; if they are too wide, the names in front are shortened."""
     widths = [max(cell.cell_len for cell in column) for column in zip(*rows, strict=True)]
-    others = sum(each + 2 for each in widths[1:])
-    widths[0] = max(len(HEADINGS[0]), min(widths[0], width - others))
+    other_columns_width = sum(
+        column_width + 2 for column_width in widths[1:]
+    )  # Two spaces precede each of these columns.
+    widths[0] = max(len(HEADINGS[0]), min(widths[0], width - other_columns_width))
     for name, state, *numbers in rows:
-        if name.cell_len > widths[0]:  # The end is what tells the backends of a pool apart.
+        # Cut off the start, because the end is what tells the backends of a pool apart.
+        if name.cell_len > widths[0]:
             name.plain = "…" + name.plain[1 - widths[0] :]
         name.align("left", widths[0])
         state.align("left", widths[1])
@@ -231,7 +263,7 @@ def _aligned(rows: Sequence[Sequence[Text]], width: int) -> list[Text]:
 
 
 def _bars(values: Sequence[float | None]) -> str:
-    """Return a bar for each value, by its share of the highest; a gap for None."""
+    """Return a bar for each value, scaled to the highest one; None becomes a gap."""
     highest = max((value or 0 for value in values), default=0) or 1
     return "".join(
         " " if value is None else BARS[round((len(BARS) - 1) * value / highest)] for value in values
