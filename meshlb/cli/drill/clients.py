@@ -1,9 +1,14 @@
-"""Measures how long real clients would wait, which give up on an address later than sessions do.
+"""Measures how long real clients would wait during a drill's fault.
 
-A session tries another node after any failure. So two *model clients* begin at each address of the
-site, send the sessions' traffic, and keep their connections. After a failure, `SAME_ADDRESS` asks
-its address again. `NEXT_ADDRESS` resolves the site's name, and moves on only if its address has
-left the answer or accepts no connection. A frozen node holds both, as its kernel still accepts.
+The drill's sessions try another node after any failure, but real clients give up on an address much
+later. So two realistic clients start at each address of the site. They send the same traffic as the
+sessions, and keep their connections open. After a failure:
+
+- the `SAME_ADDRESS` client tries its address again, as browsers do;
+- the `NEXT_ADDRESS` client resolves the site's name, and moves on only if its address has left DNS
+  or accepts no connection, as curl does.
+
+Both are stuck at a frozen node, because its kernel still accepts connections.
 """
 
 import math
@@ -26,14 +31,19 @@ from meshlb.errors import first_of
 from meshlb.testbed.clients import RequestPacer
 
 PAUSE_S: Final = 1.0
+"""A client's pause between a response and its next request."""
 RETRY_S: Final = 0.5
-"""A client's pauses after a response, and after an attempt without one."""
+"""A client's pause after an attempt that got no response."""
 
 DEAD_S: Final = 2.0
-"""How long attempts must have failed at a drill's end to be more than one lost connection."""
+"""At the end of a drill, attempts that have been failing for this long count as an outage, rather
+than as one lost connection.
+"""
 
 RATE_SHARE: Final = 0.25
-"""The most of `--rate` that the clients take from the sessions, unless their wait is checked."""
+"""The largest fraction of `--rate` that the clients take from the sessions. It does not apply if
+`--max-gap-for` checks their wait.
+"""
 
 
 class SiteAddresses(NamedTuple):
@@ -42,20 +52,24 @@ class SiteAddresses(NamedTuple):
     urls: list[httpx.URL]
     """The site's URL with each address to which this machine has a route."""
     unreachable: list[str]
-    """The other addresses."""
+    """The addresses to which this machine has no route."""
 
 
 def resolve(site: httpx.URL, source: str) -> SiteAddresses:
-    """Look up the addresses of a site, for clients that connect from `source`. Blocks."""
+    """Look up the addresses of a site, and find out which of them have a route. This blocks.
+
+    `source` is the local address to connect from; if it is empty, the kernel chooses one. If the
+    name does not resolve, both lists of the result are empty.
+    """
     urls = []
     unreachable = []
     with suppress(OSError):
-        found = socket.getaddrinfo(site.raw_host, port_of(site), type=socket.SOCK_DGRAM)
-        for family, kind, _, _, address in found:
+        address_infos = socket.getaddrinfo(site.raw_host, port_of(site), type=socket.SOCK_DGRAM)
+        for family, socket_type, _, _, address in address_infos:
             try:
-                with socket.socket(family, kind) as sock:
+                with socket.socket(family, socket_type) as sock:
                     sock.bind((source, 0))
-                    sock.connect(address)  # This sends nothing.
+                    sock.connect(address)  # For UDP, this looks up the route and sends nothing.
             except OSError:
                 unreachable.append(str(address[0]))
             else:
@@ -64,27 +78,33 @@ def resolve(site: httpx.URL, source: str) -> SiteAddresses:
 
 
 class WaitTimer:
-    """Keeps the longest time from a request to the next response."""
+    """Measures waits, each from a request to the next response, and remembers the longest."""
 
     def __init__(self) -> None:
         self.is_failing = False
+        """Whether an attempt has failed during the current wait."""
         self._since = math.inf
+        """When the current wait began; infinity if there is none."""
         self._longest = 0.0, 0.0
+        """The length and the start time of the longest wait that has ended."""
 
     def begin(self, at: float, *, has_failed: bool = False) -> None:
-        """Begin a wait, unless one is running; `at` may be the time of a future ping."""
+        """Begin a wait at the time `at`, unless one has begun earlier.
+
+        `at` may be in the future, for a ping that is yet to be sent.
+        """
         self._since = min(self._since, at)
         self.is_failing |= has_failed
 
     def end(self) -> None:
-        """End the running wait."""
+        """End the current wait, unless its start is still in the future."""
         if self._since <= trio.current_time():
             self._longest = self.longest()
             self._since = math.inf
             self.is_failing = False
 
     def longest(self) -> tuple[float, float]:
-        """Return the length and the beginning of the longest wait, which may still be running."""
+        """Return the length and the start time of the longest wait, ended or current."""
         return max(self._longest, (trio.current_time() - self._since, self._since))
 
     def has_run_since(self, at: float) -> bool:
@@ -93,32 +113,44 @@ class WaitTimer:
 
 
 class ModelClients:
-    """The model clients of one kind of traffic."""
+    """Runs the realistic clients of one kind of traffic, and measures their waits."""
 
-    def __init__(self, plan: DrillOptions, nodes: DrillNodes, pace: RequestPacer) -> None:
-        """Start nothing yet; `pace` is that of the sessions."""
+    def __init__(self, plan: DrillOptions, nodes: DrillNodes, session_pacer: RequestPacer) -> None:
+        """Prepare the clients; `session_pacer` is the rate limiter of the sessions."""
         self._plan = plan
         self._nodes = nodes
+        # The clients connect to IP addresses, so they need the site's name for Host and SNI.
         self._visit = visit_for(replace(plan, host=plan.site_host))
         self._waits = {(kind, url): WaitTimer() for kind in CLIENTS for url in plan.addresses}
+        """The timer of each client, by its kind and the address at which it starts."""
         self._silences: dict[httpx.URL, WaitTimer] = defaultdict(WaitTimer)
-        """How long each address answered nobody. A client may also wait for its backend."""
-        is_checked = plan.max_gap_for in CLIENTS
-        self._pacers = [] if is_checked else [RequestPacer(plan.rate * RATE_SHARE), pace]
+        """How long each address has responded to nobody. This differs from a client's wait, which
+        also includes the time for which its backend fails.
+        """
+        # Clients whose wait is checked are not rate-limited, so that they ask once a second.
+        is_wait_checked = plan.max_gap_for in CLIENTS
+        self._pacers = (
+            [] if is_wait_checked else [RequestPacer(plan.rate * RATE_SHARE), session_pacer]
+        )
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start all clients."""
-        for (kind, url), wait in self._waits.items():
-            nursery.start_soon(self._run, kind, url, wait)
+        for (kind, url), timer in self._waits.items():
+            nursery.start_soon(self._run, kind, url, timer)
 
     def answered(self, url: httpx.URL) -> None:
         """Record that an address has sent a response, good or bad."""
         self._silences[url].end()
 
     def is_settled(self, ended_at: float) -> bool:
-        """Return whether no client of `--max-gap-for` has been waiting since `ended_at`."""
-        checked = (it for (kind, _), it in self._waits.items() if kind == self._plan.max_gap_for)
-        return not any(wait.has_run_since(ended_at) for wait in checked)
+        """Return whether the clients that `--max-gap-for` checks have ended their waits.
+
+        Only waits count that began before `ended_at`, the end of the scenario.
+        """
+        checked_timers = (
+            timer for (kind, _), timer in self._waits.items() if kind == self._plan.max_gap_for
+        )
+        return not any(wait.has_run_since(ended_at) for wait in checked_timers)
 
     def waits(self) -> dict[str, ClientWait]:
         """Return the worst wait of each kind of client."""
@@ -130,43 +162,57 @@ class ModelClients:
         }
 
     def dead_addresses(self) -> Iterator[tuple[ClientWait, str]]:
-        """Yield the silence of each address that has stayed dead, and what would help."""
-        floating = self._nodes.floating_addresses
+        """Yield the downtime of each address that stayed dead, with advice for the operator.
+
+        An address stayed dead if it was silent for longer than `--max-gap`, or for as long as the
+        fault lasted. A floating address is a virtual IP that should have moved to a live node.
+        """
+        floating_ips = self._nodes.floating_addresses
         for url in self._plan.addresses:
-            silence = self._result(url, self._silences[url])
-            if silence.meets(self._plan.max_gap_s):
+            downtime = self._result(url, self._silences[url])
+            if downtime.meets(self._plan.max_gap_s):
                 continue
-            if url.host in floating:
+            if url.host in floating_ips:
                 advice = "`meshlb status` says why no other node took this floating address"
-                if silence.seconds <= self._plan.max_gap_s:
-                    continue  # The fault was too short to tell.
-            elif floating:
-                advice = f"put only floating addresses into DNS and --url: {', '.join(floating)}"
+                if downtime.seconds <= self._plan.max_gap_s:
+                    continue  # The fault was too short to show whether the address would move.
+            elif floating_ips:
+                advice = (
+                    f"put only floating addresses into DNS and --url: {', '.join(floating_ips)}"
+                )
             else:
                 advice = "a floating address (cluster.addresses) would move to another node"
-            yield silence, f"If its node has failed, {advice}; see docs/dns-round-robin.md"
+            yield downtime, f"If its node has failed, {advice}; see docs/dns-round-robin.md"
 
-    def _result(self, url: httpx.URL, wait: WaitTimer) -> ClientWait:
-        (seconds, since), recorder = wait.longest(), self._nodes.recorder
+    def _result(self, url: httpx.URL, timer: WaitTimer) -> ClientWait:
+        """Return a timer's longest wait, and whether that lasted as long as the fault."""
+        seconds, wait_began_at = timer.longest()
+        recorder = self._nodes.recorder
         needed_repair = False
         if self._plan.repair:
-            before_repair_s = recorder.fault_until_s - recorder.since_start(since)
-            reached_repair = recorder.since_start(since + seconds) >= recorder.fault_until_s
+            # A wait counts as ended only by the repair if it lasted until then, and had begun more
+            # than half of `--hold` earlier.
+            before_repair_s = recorder.fault_until_s - recorder.since_start(wait_began_at)
+            reached_repair = recorder.since_start(wait_began_at + seconds) >= recorder.fault_until_s
             needed_repair = reached_repair and before_repair_s > self._plan.hold_s / 2
-        is_unserved = wait.is_failing and wait.has_run_since(trio.current_time() - DEAD_S)
+        is_unserved = timer.is_failing and timer.has_run_since(trio.current_time() - DEAD_S)
         return ClientWait(
             outlasted_fault=needed_repair or is_unserved,
             seconds=round(seconds, 3),
             address=url.netloc.decode(),
         )
 
-    async def _run(self, kind: str, url: httpx.URL, wait: WaitTimer) -> None:
+    async def _run(self, kind: str, url: httpx.URL, wait_timer: WaitTimer) -> None:
+        """Run one client, which starts at `url`, until it is cancelled."""
         session = DrillSession(self._plan.header, self._plan.first_source, keeps_connection=True)
         try:
             while True:
                 for pacer in self._pacers:
                     await pacer.turn()
-                while (failure := await self._ask(session, url, wait)) and not is_response(failure):
+                # Retry until some response arrives, good or bad.
+                while (failure := await self._ask(session, url, wait_timer)) and not is_response(
+                    failure
+                ):
                     await trio.sleep(RETRY_S)
                     if kind == NEXT_ADDRESS:
                         url = await self._next_address(url, failure)
@@ -176,11 +222,14 @@ class ModelClients:
                 await session.transport.aclose()
 
     async def _ask(
-        self, session: DrillSession, url: httpx.URL, wait: WaitTimer
+        self, session: DrillSession, url: httpx.URL, wait_timer: WaitTimer
     ) -> BaseException | None:
-        """Make one visit, which lasts as long as its connection answers; return its failure."""
+        """Make one attempt; return its failure, or None if it has succeeded.
+
+        A connection that can be pinged, such as a WebSocket, is used until it fails.
+        """
         failure = None
-        timers = (wait, self._silences[url])
+        timers = (wait_timer, self._silences[url])
         for timer in timers:
             timer.begin(trio.current_time())
         try:
@@ -192,6 +241,7 @@ class ModelClients:
                         timer.end()
                     if not response.pings:
                         break
+                    # The next wait begins with the ping, which is sent after the pause.
                     for timer in timers:
                         timer.begin(trio.current_time() + PAUSE_S)
                     await response.stay(PAUSE_S)
@@ -199,26 +249,33 @@ class ModelClients:
             failure = first_of(failures)
             for timer in timers:
                 timer.begin(trio.current_time(), has_failed=True)
+            # A bad response shows that the address is alive, but the client goes on waiting.
             if is_response(failure):
                 self.answered(url)
         return failure
 
     async def _next_address(self, former: httpx.URL, failure: BaseException) -> httpx.URL:
-        """Return the first address that accepts a connection, beginning with `former`."""
-        plan = self._plan
-        urls = plan.addresses
-        if plan.site is not None:
+        """Return the first address that accepts a connection, trying `former` first.
+
+        `failure` is how the last attempt at `former` has failed. If no address accepts a
+        connection, return `former`.
+        """
+        options = self._plan
+        urls = options.addresses
+        if options.site is not None:
             urls, _ = await trio.to_thread.run_sync(
-                resolve, plan.site, plan.first_source, abandon_on_cancel=True
+                resolve, options.site, options.first_source, abandon_on_cancel=True
             )
-        first = urls.index(former) if former in urls else 0
-        for url in (*urls[first:], *urls[:first]):
+
+        start_index = urls.index(former) if former in urls else 0
+        for url in (*urls[start_index:], *urls[:start_index]):
             if url.scheme != "udp":
-                with suppress(OSError), trio.move_on_after(plan.timeout_s):
+                with suppress(OSError), trio.move_on_after(options.timeout_s):
                     host = url.raw_host.decode()
-                    source = plan.first_source or None
+                    source = options.first_source or None
                     async with await trio.open_tcp_stream(host, port_of(url), local_address=source):
                         return url
-            elif url != former or not isinstance(failure, OSError):  # ICMP is UDP's only refusal.
+            elif url != former or not isinstance(failure, OSError):
+                # UDP has no connection to try. Only an ICMP error (`OSError`) counts as a refusal.
                 return url
         return former

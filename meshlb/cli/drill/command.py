@@ -1,6 +1,7 @@
-"""The command line of `meshlb drill`.
+"""The command line of `meshlb drill`, which tests whether users would notice a fault.
 
-The options are named like the fields of `DrillOptions`. Late imports keep `--help` quick.
+The options are named like the fields of `DrillOptions`. Most of the drill's modules are imported
+inside functions, so that `--help` stays quick.
 """
 
 import math
@@ -28,14 +29,16 @@ OPTIONS_OF_MACHINE: Final = (
     *("sessions", "rate", "hold_s", "timeout_s"),
     *("max_gap_s", "max_gap_for", "max_errors"),
 )
-"""The options that the scenario `machine` uses."""
+"""The options that the scenario `machine` (the loss of a simulated machine) uses."""
 
 REFUSED_BY_MACHINE: Final = (
     *("send", "send_first", "expect", "backend_pattern", "key_pattern", "method", "fields"),
     *("socket_io", "connect", "probe", "keep_open", "sources", "no_sticky", "listener", "password"),
     *("room_size", "client_cert", "client_key"),
 )
-"""The options that `machine` refuses. It ignores others, which releases up to 0.3.2 accepted."""
+"""The options that `machine` refuses. It ignores its other unused options, because releases up to
+0.3.2 accepted them.
+"""
 
 
 @click.command()
@@ -168,47 +171,64 @@ def drill(clients: Sequence[AdminClient], as_json: bool, **options: Any) -> None
     raise click.exceptions.Exit(0 if run(clients, options, as_json=as_json) else 1)
 
 
-def _run_file(clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool) -> bool:
+def _run_file(
+    admin_clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool
+) -> bool:
     """Run the drills of a file, and return whether all have passed."""
     from meshlb.cli.drill.documents import Documents
     from meshlb.cli.drill.drill_file import ADMIN_KEYS, read
     from meshlb.cli.drill.installation import InstallationDrill
     from meshlb.cli.drill.report import installation_lines
 
+    # The positional argument `backend` holds the FILE in this scenario.
     if not options["backend"]:
         raise click.UsageError("the scenario 'file' needs the FILE that describes the drill")
     path = Path(options["backend"])
     ctx = click.get_current_context()
-    file = read(path, ctx)
-    if file.faults and (options["fault"] or options["repair"]):
+    drill_file = read(path, ctx)
+    if drill_file.faults and (options["fault"] or options["repair"]):
         raise click.UsageError(f"{path} has its own faults: leave out --fault and --repair")
-    common = {**options, **file.common, "scenario": "watch", "backend": ""}
-    admins, token_file, *tls_files = (common.pop(name, ctx.params[name]) for name in ADMIN_KEYS)
-    documents = Documents(common.pop("html"), common.pop("junit"), admins=admins)
-    title = common.pop("title") or path.name
-    run = InstallationDrill(file, common, title)
-    documents.reserve(run.report())
+
+    # The options that all drills share. A [[fault]] table may set its own scenario and backend.
+    common_options = {**options, **drill_file.common, "scenario": "watch", "backend": ""}
+    admin_addresses, token_file, *tls_files = (
+        common_options.pop(name, ctx.params[name]) for name in ADMIN_KEYS
+    )
+    report_files = Documents(
+        common_options.pop("html"), common_options.pop("junit"), admins=admin_addresses
+    )
+    title = common_options.pop("title") or path.name
+    installation_drill = InstallationDrill(drill_file, common_options, title)
+    report_files.reserve(installation_drill.report())
+
     try:
-        if file.common.keys() & set(ADMIN_KEYS):
+        # The clients were made before the file was read, so replace them if it has admin options.
+        if drill_file.common.keys() & set(ADMIN_KEYS):
             token = None if token_file is None else token_in(token_file)
             tls = ClientTls(*tls_files)
-            if not (tls.cert or tls.key):  # The local node's environment file may name them.
-                tls = clients[0].tls._replace(ca=tls.ca)
-            clients = [
-                AdminClient(each, token=token, tls=tls, for_programs=as_json) for each in admins
+            if not (tls.cert or tls.key):
+                # Keep any client certificate that the local node's environment file has named.
+                tls = admin_clients[0].tls._replace(ca=tls.ca)
+            admin_clients = [
+                AdminClient(address, token=token, tls=tls, for_programs=as_json)
+                for address in admin_addresses
             ]
-        report = run.run(clients, documents)
+        report = installation_drill.run(admin_clients, report_files)
     except click.ClickException as error:
-        documents.write(run.report(error.format_message()))
+        report_files.write(installation_drill.report(error.format_message()))
         raise
+
+    # Print the result even if a report file cannot be written.
     try:
-        documents.write(report)
+        report_files.write(report)
     finally:
-        _print(asdict(report), installation_lines(documents.redacted(report)), as_json=as_json)
+        _print(asdict(report), installation_lines(report_files.redacted(report)), as_json=as_json)
     return report.passed
 
 
-def _run_one(clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool) -> bool:
+def _run_one(
+    admin_clients: Sequence[AdminClient], options: dict[str, Any], *, as_json: bool
+) -> bool:
     """Run the drill of the command line, and return whether it has passed."""
     from meshlb.cli.drill.documents import Documents
     from meshlb.cli.drill.preparation import blank_report, check_commands
@@ -216,28 +236,33 @@ def _run_one(clients: Sequence[AdminClient], options: dict[str, Any], *, as_json
 
     check_commands(options)
     html, junit, title = map(options.pop, ("html", "junit", "title"))
-    documents = Documents(html, junit, admins=[client.address for client in clients])
-    blank = blank_report(title, options)
+    report_files = Documents(html, junit, admins=[client.address for client in admin_clients])
+    empty_report = blank_report(title, options)
+
     try:
         is_simulated = options["scenario"] == "machine"
-        run = _prepare_machine(options) if is_simulated else _prepare(clients, options)
-        documents.urls = run.urls
+        prepared = _prepare_machine(options) if is_simulated else _prepare(admin_clients, options)
+        report_files.urls = prepared.urls
         # Write a placeholder now: an unwritable path then stops the drill before its fault, and a
         # killed drill does not leave an earlier drill's report behind.
-        documents.reserve(concluded(blank, "the drill has not finished"))
-        outcome = run.conduct()
+        report_files.reserve(concluded(empty_report, "the drill has not finished"))
+        outcome = prepared.conduct()
         if not outcome.reports:
+            # The drill has ended before its sessions were open: it has failed, or was interrupted.
             raise NodeRefusedError(outcome.problem) if outcome.problem else click.Abort
     except NodeRefusedError as error:
-        documents.write(concluded(blank, error.format_message()))
+        report_files.write(concluded(empty_report, error.format_message()))
         raise
-    (found,), problem = outcome.reports, outcome.problem
-    warnings = [*run.remarks, *filter(None, [run.untested]), *found.warnings]
-    report = concluded(replace(found, title=title, warnings=warnings), problem)
+
+    (traffic_report,) = outcome.reports
+    problem = outcome.problem
+    warnings = [*prepared.remarks, *filter(None, [prepared.untested]), *traffic_report.warnings]
+    report = concluded(replace(traffic_report, title=title, warnings=warnings), problem)
+    # Print the result even if a report file cannot be written.
     try:
-        documents.write(report)
+        report_files.write(report)
     finally:
-        _print(asdict(report), lines(report, untested=run.untested), as_json=as_json)
+        _print(asdict(report), lines(report, untested=prepared.untested), as_json=as_json)
     if problem:
         raise NodeRefusedError(problem)
     return report.passed
@@ -248,28 +273,34 @@ class PreparedDrill:
     """A drill whose options have been checked against the nodes, or against the file."""
 
     conduct: Callable[[], "DrillOutcome"]
+    """Runs the drill."""
     urls: Sequence[str] = ()
+    """The sessions' URLs, whose logins and queries must stay out of the report files."""
     remarks: Sequence[str] = ()
     """Notes on how a simulated cluster differs from the configuration."""
     untested: str = ""
-    """A warning if the sessions reach only some of the nodes."""
+    """A warning if the sessions reach only some of the nodes; otherwise empty."""
 
 
-def _prepare(clients: Sequence[AdminClient], options: dict[str, Any]) -> PreparedDrill:
+def _prepare(admin_clients: Sequence[AdminClient], options: dict[str, Any]) -> PreparedDrill:
     """Prepare a drill of the running cluster."""
     from meshlb.cli.drill.preparation import plan_for, untested_nodes
     from meshlb.cli.drill.scenarios import conduct
 
-    plan = plan_for(clients, options)
-    untested = untested_nodes(clients[0], plan)
-    if untested and not options["urls"]:
-        echo(f"meshlb: {untested}", err=True)
-    urls = [str(url) for url in plan.urls]
-    return PreparedDrill(conduct=partial(conduct, [plan], clients), urls=urls, untested=untested)
+    drill_options = plan_for(admin_clients, options)
+    coverage_warning = untested_nodes(admin_clients[0], drill_options)
+    if coverage_warning and not options["urls"]:
+        echo(f"meshlb: {coverage_warning}", err=True)
+    urls = [str(url) for url in drill_options.urls]
+    return PreparedDrill(
+        conduct=partial(conduct, [drill_options], admin_clients),
+        urls=urls,
+        untested=coverage_warning,
+    )
 
 
 def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
-    """Prepare the scenario `machine`, whose argument is a file."""
+    """Prepare the scenario `machine`, whose argument `backend` names a configuration file."""
     from meshlb.cli.drill.machine_loss import conduct, read
     from meshlb.cli.drill.options import DrillOptions
 
@@ -279,12 +310,13 @@ def _prepare_machine(options: dict[str, Any]) -> PreparedDrill:
         raise click.UsageError(
             "the scenario 'machine' sends its own HTTP requests to its own backends"
         )
-    trial = read(Path(options["backend"]), options["pool"])
-    plan = partial(DrillOptions, **{name: options[name] for name in OPTIONS_OF_MACHINE})
-    return PreparedDrill(conduct=partial(conduct, trial, plan), remarks=trial.remarks)
+    config = read(Path(options["backend"]), options["pool"])
+    make_options = partial(DrillOptions, **{name: options[name] for name in OPTIONS_OF_MACHINE})
+    return PreparedDrill(conduct=partial(conduct, config, make_options), remarks=config.remarks)
 
 
 def _print(fields: dict[str, Any], lines: Sequence[str], *, as_json: bool) -> None:
+    """Print a report: its `fields` as JSON, or else its `lines` of text."""
     if as_json:
         show_json(fields)
         return

@@ -1,7 +1,7 @@
-"""The files that a drill leaves: a page for people, and JUnit XML for CI.
+"""Writes the report files of a drill: an HTML page for people, and JUnit XML for CI.
 
-These files must hold no secret. A report has no cookies, tokens, or arguments or output of
-commands; this module also removes logins and queries from the URLs in its errors.
+These files must hold no secret. A report has no cookies, no tokens, and neither the arguments nor
+the output of commands. This module also removes logins and queries from the URLs in its errors.
 """
 
 import os
@@ -25,7 +25,7 @@ class Documents:
     """
 
     def __init__(self, html: Path | None, junit: Path | None, *, admins: Sequence[str]) -> None:
-        """Write nothing yet; `admins` are the addresses of `--admin`.
+        """Prepare the files without writing them; `admins` are the addresses of `--admin`.
 
         Raises:
             CommandUsageError: both options name the same file.
@@ -36,24 +36,29 @@ class Documents:
             )
         self.urls: Sequence[str] = ()
         self._admins = admins
-        self._files = [(path, form) for path, form in ((html, page), (junit, junit_xml)) if path]
+        self._files = [
+            (path, render) for path, render in ((html, page), (junit, junit_xml)) if path
+        ]
+        """The path of each requested file, with the function that renders a report for it."""
 
     def reserve(self, placeholder: Report | InstallationReport) -> None:
         """Write a provisional report. Pipes are skipped, as they cannot be overwritten later."""
         self._write(placeholder, only_to_files=True)
 
     def write(self, report: Report | InstallationReport) -> None:
-        """Write all files that can be written.
+        """Write the final report to all files that can be written.
 
         Raises:
-            CommandUsageError: one of them cannot.
+            CommandUsageError: one of the files cannot be written.
         """
         self._write(report, only_to_files=False)
 
     def redacted(self, report: InstallationReport) -> InstallationReport:
         """Return the report of a drill file without its secrets."""
         addresses = [*self.urls, *self._admins]
-        return replace(report, drills=[without_secrets(each, addresses) for each in report.drills])
+        return replace(
+            report, drills=[without_secrets(drill, addresses) for drill in report.drills]
+        )
 
     def _write(self, report: Report | InstallationReport, *, only_to_files: bool) -> None:
         failures = []
@@ -61,11 +66,11 @@ class Documents:
             report = without_secrets(report, [*self.urls, *self._admins])
         else:
             report = self.redacted(report)
-        for path, form in self._files:
+        for path, render in self._files:
             try:
                 if not only_to_files or path.is_file() or not path.exists():
                     with open(path, "w", encoding="utf-8", opener=open_report) as file:
-                        file.write(form(report))
+                        file.write(render(report))
             except OSError as error:
                 failures.append(f"cannot write the report {path}: {error.strerror}")
         if failures:
@@ -73,7 +78,11 @@ class Documents:
 
 
 def open_report(path: str, flags: int) -> int:
-    """Open a report safely: the node's user may have planted a symlink, as in the log folder."""
+    """Open a report file and return its descriptor; this is an `opener` for `open`.
+
+    The node's user may have planted a symlink at the path, for example in the log folder. So links
+    are resolved and checked by `target_to_write`, except for paths such as /dev/stdout.
+    """
     if not path.startswith(("/dev/std", "/dev/fd/", "/proc/")):
         target = target_to_write(Path(path))
         if not target.startswith("/proc/"):  # A link to a pipe has no target that can be opened.
@@ -85,14 +94,16 @@ def open_report(path: str, flags: int) -> int:
 def without_secrets(report: Report, addresses: Sequence[str]) -> Report:
     """Return the report without the logins and queries of `addresses` in its errors and checks."""
 
+    # Replace longer addresses first, because they may contain shorter ones.
     def redact(text: str) -> str:
         for address in sorted(addresses, key=len, reverse=True):
             text = text.replace(address, public(address))
         return text
 
+    # Errors that differed only in a secret become one kind of error, so add up their counts.
     errors: dict[str, int] = {}
-    for kind, count in report.errors.items():
-        errors[redact(kind)] = errors.get(redact(kind), 0) + count
+    for description, count in report.errors.items():
+        errors[redact(description)] = errors.get(redact(description), 0) + count
     checks = [replace(check, found=redact(check.found)) for check in report.checks]
     return replace(report, errors=errors, checks=checks)
 
@@ -106,6 +117,7 @@ def junit_xml(report: Report | InstallationReport) -> str:
 
 
 def _suite(report: Report) -> ElementTree.Element:
+    """Return the `testsuite` element for one drill."""
     cases = []
     for check in report.checks:
         details = f"expected: {check.limit}\nfound: {check.found}"
@@ -114,23 +126,29 @@ def _suite(report: Report) -> ElementTree.Element:
             if check.passed
             else tag("failure", details, message=check.found, type=check.name)
         )
-        suite = f"meshlb drill: {report.heading}"
-        cases.append(tag("testcase", outcome, name=CHECKS[check.name], classname=suite, time=0))
-    facts = {
+        suite_name = f"meshlb drill: {report.heading}"
+        cases.append(
+            tag("testcase", outcome, name=CHECKS[check.name], classname=suite_name, time=0)
+        )
+
+    properties = {
         "version": report.version,
         "cluster": report.cluster.name or "",
         "pool": report.pool,
         "max_gap_s": report.limits.max_gap_s,
         "max_errors": report.limits.max_errors,
         **{
-            f"{kind.replace('-', '_')}_wait_s": it.seconds
-            for kind, it in report.client_waits.items()
+            f"{kind.replace('-', '_')}_wait_s": wait.seconds
+            for kind, wait in report.client_waits.items()
         },
-        "dead_addresses": " ".join(each.address for each in report.dead_addresses),
+        "dead_addresses": " ".join(dead_address.address for dead_address in report.dead_addresses),
     }
     return tag(
         "testsuite",
-        tag("properties", *(tag("property", name=n, value=v) for n, v in facts.items())),
+        tag(
+            "properties",
+            *(tag("property", name=name, value=value) for name, value in properties.items()),
+        ),
         *cases,
         tag("system-out", "\n".join(lines(report)) if report.sessions else ""),
         name=report.heading,
@@ -141,11 +159,12 @@ def _suite(report: Report) -> ElementTree.Element:
 
 
 def _totals(drills: Sequence[Report]) -> dict[str, float]:
-    checks = [check for each in drills for check in each.checks]
+    """Return the attributes in which JUnit XML sums up a suite, or all suites."""
+    checks = [check for drill in drills for check in drill.checks]
     return {
         "tests": len(checks),
         "failures": sum(not check.passed for check in checks),
         "errors": 0,
-        # The drills of one fault run at the same time.
-        "time": sum({each.started_at: each.timeline.seconds for each in drills}.values()),
+        # The drills of one fault run at the same time, so count each start time only once.
+        "time": sum({drill.started_at: drill.timeline.seconds for drill in drills}.values()),
     }

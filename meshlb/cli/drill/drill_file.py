@@ -1,6 +1,8 @@
-"""Reads a drill file: the traffic of a whole installation, and the faults to cause one by one.
+"""Reads a drill file: the traffic of a whole installation, and the faults to inject one by one.
 
-The keys are the flags of `meshlb drill` (`max_gap` for `--max-gap`), whose validation is reused.
+The file is TOML, with `[[traffic]]` and `[[fault]]` tables. Options at its top level apply to all
+tables. The keys are the flags of `meshlb drill` (`max_gap` for `--max-gap`), and their values are
+validated by those flags.
 """
 
 import tomllib
@@ -21,10 +23,13 @@ from meshlb.records import dataclass
 from meshlb.text.saved_files import text_of
 
 ADMIN_KEYS: Final = ("admin", "token_file", "admin_ca", "admin_cert", "admin_key")
+"""The keys that say how to reach the nodes' admin APIs."""
 WHOLE_KEYS: Final = frozenset({"title", *ADMIN_KEYS, "report", "junit"})
+"""The keys that apply to the whole run, so that no table may have them."""
 TIMING_KEYS: Final = frozenset({"hold", "seconds", "command_timeout"})
 LIMIT_KEYS: Final = frozenset({"max_gap", "max_errors"})
 FAULT_KEYS: Final = TIMING_KEYS | LIMIT_KEYS | {"command", "repair", *STATES}
+"""The keys that a `[[fault]]` table may have, apart from `name`."""
 
 TYPE_NAMES: Final = {
     bool: "true or false",
@@ -32,6 +37,7 @@ TYPE_NAMES: Final = {
     float: "a number",
     str: "a string",
 }
+"""How error messages describe each expected type."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +47,17 @@ class DrillFile:
     common: Mapping[str, Any]
     """The top-level options, except those that the command line overrides."""
     traffic: Sequence[Mapping[str, Any]]
+    """The options of each `[[traffic]]` table, including its `name`."""
     faults: Sequence[Mapping[str, Any]]
+    """The options of each `[[fault]]` table, including its `name`."""
 
 
 def read(path: Path, ctx: click.Context) -> DrillFile:
-    """Return the content of a file; `ctx` is that of the command.
+    """Parse and validate a drill file; `ctx` is the click context of `meshlb drill`.
 
     Raises:
-        CommandUsageError: the file cannot be read, others can change it, or it has a mistake.
+        CommandUsageError: the file cannot be read, other users can change it (it contains
+            commands), or it has a mistake.
     """
     try:
         document = tomllib.loads(text_of(path, content_of(path, open_to_run)))
@@ -56,51 +65,65 @@ def read(path: Path, ctx: click.Context) -> DrillFile:
         raise CommandUsageError(f"{path}: {error}") from None
     except (ValueError, click.BadParameter) as error:
         raise CommandUsageError(str(error)) from None
-    ctx.meta[FOLDER] = path.parent
+
+    ctx.meta[FOLDER] = path.parent  # The flags' callbacks resolve relative paths against it.
     common_keys = _flags(ctx).keys() - {"json", "command", "repair"}
     try:
         traffic = _tables(ctx, document, "traffic", common_keys - WHOLE_KEYS - TIMING_KEYS)
-        faults = [_with_scenario(each) for each in _tables(ctx, document, "fault", FAULT_KEYS)]
-        common = _values(ctx, document, common_keys)
+        faults = [_with_scenario(table) for table in _tables(ctx, document, "fault", FAULT_KEYS)]
+        common = _values(ctx, document, common_keys)  # `_tables` has removed the tables by now.
     except ValueError as error:
         raise CommandUsageError(f"{path}: {error}") from None
     if not traffic:
         raise CommandUsageError(f"{path}: expected at least one [[traffic]] table")
+
     if "token_file" in common:
+        # The token is read later, with a check that those who can write this file may read it.
         ctx.meta[NAMED_IN] = path
-    typed = {
+    set_on_command_line = {
         name for name in common if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
     }
-    return DrillFile({name: common[name] for name in common.keys() - typed}, traffic, faults)
+    return DrillFile(
+        {name: common[name] for name in common.keys() - set_on_command_line}, traffic, faults
+    )
 
 
 def _flags(ctx: click.Context) -> dict[str, click.Option]:
-    options = (each for each in ctx.command.params if isinstance(each, click.Option))
-    flags = {each.opts[0].removeprefix("--").replace("-", "_"): each for each in options}
+    """Return the command's flags by their keys in the file, where `--fault` is `command`."""
+    options = (option for option in ctx.command.params if isinstance(option, click.Option))
+    flags = {option.opts[0].removeprefix("--").replace("-", "_"): option for option in options}
     flags["command"] = flags.pop("fault")
     return flags
 
 
 def _tables(
-    ctx: click.Context, document: dict[str, Any], kind: str, keys: Collection[str]
+    ctx: click.Context, document: dict[str, Any], kind: str, allowed_keys: Collection[str]
 ) -> list[dict[str, Any]]:
-    """Remove the tables `[[kind]]` from the document, and return their values."""
+    """Remove the `[[traffic]]` or `[[fault]]` tables from the document; return their options.
+
+    `kind` is "traffic" or "fault". Raises `ValueError` if a table has a mistake.
+    """
     tables = document.pop(kind, [])
-    if not isinstance(tables, list) or not all(isinstance(each, dict) for each in tables):
+    if not isinstance(tables, list) or not all(isinstance(entry, dict) for entry in tables):
         raise ValueError(f"{kind}: expected tables that begin with [[{kind}]]")
-    found: dict[str, dict[str, Any]] = {}
+    options_by_name: dict[str, dict[str, Any]] = {}
     for number, table in enumerate(tables, start=1):
         name = table.pop("name", None)
-        if not isinstance(name, str) or not name or name in found:
+        if not isinstance(name, str) or not name or name in options_by_name:
             raise ValueError(f"[[{kind}]] number {number} needs a `name` that no other has")
         try:
-            found[name] = {"name": name, **_values(ctx, table, keys)}
+            options_by_name[name] = {"name": name, **_values(ctx, table, allowed_keys)}
         except ValueError as error:
             raise ValueError(f"{kind} {name!r}: {error}") from None
-    return list(found.values())
+    return list(options_by_name.values())
 
 
 def _with_scenario(fault: dict[str, Any]) -> dict[str, Any]:
+    """Check that a fault has exactly one cause, and translate it to the command's parameters.
+
+    `drain = "s1"` becomes the scenario `drain` with the backend `s1`. The key `command` has already
+    become the parameter `fault`.
+    """
     causes = [key for key in ("fault", *STATES) if key in fault]
     if len(causes) != 1:
         raise ValueError(
@@ -111,15 +134,22 @@ def _with_scenario(fault: dict[str, Any]) -> dict[str, Any]:
     return fault
 
 
-def _values(ctx: click.Context, table: Mapping[str, Any], keys: Collection[str]) -> dict[str, Any]:
+def _values(
+    ctx: click.Context, table: Mapping[str, Any], allowed_keys: Collection[str]
+) -> dict[str, Any]:
+    """Validate the values of a table; return them by the command's parameter names."""
     flags = _flags(ctx)
     values = {}
     for key, value in table.items():
-        if key not in keys:
+        if key not in allowed_keys:
             if key in flags:
                 raise ValueError(f"`{key}` does not belong here; move it {_place_of(key)}")
-            hint = "".join(f"; did you mean `{each}`?" for each in get_close_matches(key, keys, 1))
+            hint = "".join(
+                f"; did you mean `{similar_key}`?"
+                for similar_key in get_close_matches(key, allowed_keys, 1)
+            )
             raise ValueError(f"unknown key `{key}`{hint}")
+        # `drain` and `maintenance` are not flags of the command, so they get a plain string flag.
         flag = flags.get(key) or click.Option([f"--{key}"])
         try:
             values[str(flag.name)] = _value(ctx, flag, value)
@@ -129,6 +159,7 @@ def _values(ctx: click.Context, table: Mapping[str, Any], keys: Collection[str])
 
 
 def _place_of(key: str) -> str:
+    """Return where a misplaced key belongs, as the end of an error message."""
     if key == "json":
         return "to the command line"
     if key in WHOLE_KEYS:
@@ -137,14 +168,17 @@ def _place_of(key: str) -> str:
 
 
 def _value(ctx: click.Context, flag: click.Option, value: Any) -> Any:
-    wanted: type = bool if flag.is_flag else str
+    """Check the TOML type of a value, and let its flag convert and validate it."""
+    expected_type: type = bool if flag.is_flag else str
     if isinstance(flag.type, click.IntRange | click.FloatRange):
-        wanted = int if isinstance(flag.type, click.IntRange) else float
+        expected_type = int if isinstance(flag.type, click.IntRange) else float
     items = value if flag.multiple and isinstance(value, list) else [value]
-    allowed = (int, float) if wanted is float else (wanted,)
-    if not items or any(type(each) not in allowed for each in items):
-        several = ", or a list of them" if flag.multiple else ""
-        raise click.BadParameter(f"expected {TYPE_NAMES[wanted]}{several}")
+    allowed_types = (int, float) if expected_type is float else (expected_type,)
+    # Compare exact types, because `isinstance` would accept a bool as an int.
+    if not items or any(type(item) not in allowed_types for item in items):
+        list_hint = ", or a list of them" if flag.multiple else ""
+        raise click.BadParameter(f"expected {TYPE_NAMES[expected_type]}{list_hint}")
+
     if isinstance(flag.type, click.Path):
         value = ctx.meta[FOLDER] / value
     return flag.process_value(ctx, items if flag.multiple else value)

@@ -1,4 +1,4 @@
-"""The operator's own commands, with which a drill causes a fault and repairs it.
+"""Runs the operator's shell commands, with which a drill causes a fault and repairs it.
 
 The repair must run even if the drill is killed. So its shell is started before the fault, and waits
 for its stdin to close. `meshlb rollout` and `--probe` also use `ShellCommand`.
@@ -33,29 +33,38 @@ command=$MESHLB_DRILL_COMMAND
 unset MESHLB_DRILL_COMMAND
 exec /bin/sh -c "$command" </dev/null
 """
-"""Runs a command when its stdin is closed, which the kernel does even if the drill is killed.
+"""A shell script that runs a command once its stdin is closed, and ignores stop signals until then.
+The kernel closes that pipe even if the drill is killed.
 
-The command is not among the arguments, where a fault such as `pkill -f` would find it.
+The command is passed in the environment. Among the arguments, a fault such as `pkill -f` would
+match it, and kill the waiting shell.
 """
 
 _PROGRAM: Final = re.compile(r"\s*(?:[\w./-]*/)?([\w.-]+)(?:\s|$)")
+"""Matches the first word of a command if it is a plain path; the group is the file's name."""
 
 
 def program_of(command: str) -> str:
-    """Return the name of a command's program, if that is obvious; the rest may hold secrets."""
-    found = _PROGRAM.match(command)
-    return found[1] if found else ""
+    """Return the name of a command's program, or "" if that is not obvious.
+
+    Reports show only this name, because the rest of a command may hold secrets.
+    """
+    match = _PROGRAM.match(command)
+    return match[1] if match else ""
 
 
 class ShellCommand:
-    """A command that waits in a process of its own until `release`, or until the drill dies.
+    """A shell command that waits in its own process until `release`, or until the drill dies.
 
     The process has no terminal, so that neither Ctrl-C nor a hang-up reaches it. Its output goes to
-    a file, because a pipe would break under a server that the command leaves running.
+    a file and not to a pipe, which would break while a server that the command has started still
+    writes to it.
     """
 
     def __init__(self, role: str, command: str, variables: dict[str, str] | None = None) -> None:
         """Start the waiting process, with `variables` added to its environment.
+
+        `role` names the command in messages, such as "fault" or "repair".
 
         Raises:
             NodeRefusedError: no process can be started.
@@ -82,7 +91,7 @@ class ShellCommand:
         return self._process.poll()
 
     def release(self) -> None:
-        """Let the command run."""
+        """Let the command run, by closing the stdin of the waiting shell."""
         assert self._process.stdin is not None
         self._process.stdin.close()
 
@@ -93,14 +102,17 @@ class ShellCommand:
                 await trio.sleep(POLL_S)
 
     async def stop(self) -> None:
-        """End the command and all that it has started."""
-        for number in (signal.SIGTERM, signal.SIGKILL):
+        """Terminate the command's process group: with SIGTERM, and then with SIGKILL."""
+        for signal_number in (signal.SIGTERM, signal.SIGKILL):
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self._process.pid, number)
+                os.killpg(self._process.pid, signal_number)
             await self.wait(GRACE_S)
 
     def close(self, size_bytes: int = OUTPUT_BYTES_MAX) -> str:
-        """Release the pipe and the file; return the end of the output."""
+        """Close the pipe and the output file; return the last `size_bytes` of the output.
+
+        A command that is still waiting starts to run.
+        """
         self.release()
         with self._output as output:
             start = max(0, os.fstat(output.fileno()).st_size - size_bytes)
@@ -108,16 +120,16 @@ class ShellCommand:
 
 
 class CommandedFault:
-    """The commands of `--fault` and `--repair`.
+    """A fault that the command of `--fault` causes, and that of `--repair` undoes.
 
     Attributes:
-        results: how each command that has run has ended.
+        results: the result of each command that has run so far.
     """
 
     def __init__(
         self, fault: str, repair: str, recorder: TimelineRecorder, *, timeout_s: float
     ) -> None:
-        """Run nothing yet; `repair` may be empty, and each command gets `timeout_s`."""
+        """Store the commands; `repair` may be empty. Each may run for `timeout_s`."""
         self.results: list[CommandResult] = []
         self._fault = fault
         self._repair = repair
@@ -126,7 +138,7 @@ class CommandedFault:
 
     @property
     def problem(self) -> str:
-        """Which commands have failed, and how; empty if none has."""
+        """A description of the commands that have failed; empty if none has."""
         advice = {"fault": "", "repair": ", so the fault may still be there: repair it by hand"}
         return "; ".join(
             f"the {result.role} command {result.outcome}{advice[result.role]}"
@@ -135,13 +147,15 @@ class CommandedFault:
         )
 
     async def hold(self, seconds: float) -> None:
-        """Cause the fault, wait, and repair it, whatever happens meanwhile.
+        """Cause the fault, wait for `seconds`, and repair it, even after cancellation.
 
-        A fault command that fails is repaired at once, because it may have done half of its work.
+        If the fault command fails, the repair runs at once, because the command may have done half
+        of its work.
 
         Raises:
             NodeRefusedError: a command cannot be started.
         """
+        # Start the repair's waiting shell first, so that it runs even if the drill is killed.
         repair = ShellCommand("repair", self._repair) if self._repair else None
         try:
             fault = ShellCommand("fault", self._fault)
@@ -161,18 +175,23 @@ class CommandedFault:
     async def _run(self, command: ShellCommand) -> None:
         """Run a command to its end, or stop it, and record the result."""
         began_at = trio.current_time()
-        unfinished = "was stopped with the drill"
+        # This is the outcome if the command is still running when the wait is cancelled.
+        outcome_if_running = "was stopped with the drill"
         command.release()
         try:
             await command.wait(self._timeout_s)
-            unfinished = f"did not end within --command-timeout {self._timeout_s:g} and was stopped"
+            outcome_if_running = (
+                f"did not end within --command-timeout {self._timeout_s:g} and was stopped"
+            )
         except trio.Cancelled:
-            # A fault that is on its way to another machine must not arrive after its repair.
+            # Give the command time to finish: a fault that is on its way to another machine must
+            # not arrive after its repair.
             with trio.CancelScope(shield=True):
                 await command.wait(GRACE_S)
             raise
         finally:
-            status, ended_at = command.status, trio.current_time()
+            status = command.status
+            ended_at = trio.current_time()
             if status is None:
                 with trio.CancelScope(shield=True):
                     await command.stop()
@@ -183,7 +202,7 @@ class CommandedFault:
                     at_s=self._recorder.since_start(began_at),
                     seconds=round(ended_at - began_at, 3),
                     exit_code=status,
-                    outcome=unfinished if status is None else ending(status),
+                    outcome=outcome_if_running if status is None else ending(status),
                 )
             )
             output = command.close().strip()
@@ -193,5 +212,5 @@ class CommandedFault:
 
 
 def ending(status: int) -> str:
-    """Return how a command with this exit status has ended."""
+    """Describe an exit status, which is negative for a signal, as part of a sentence."""
     return f"was killed by signal {-status}" if status < 0 else f"exited with {status}"

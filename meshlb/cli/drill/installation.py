@@ -1,7 +1,9 @@
-"""Runs a drill file: each fault in turn, under all of the traffic, with one verdict in the end.
+"""Runs a drill file: each fault in turn, under all kinds of traffic, with one overall verdict.
 
-Faults must not add up: after a step that failed, or a repair from which the
-cluster has not recovered, no other fault is caused, and the remaining drills count as failed.
+Each pair of a fault and a kind of traffic is one drill, with its own report.
+
+Faults must not add up. After a step that has failed, or a repair from which the cluster has not
+recovered, no further fault is caused, and the remaining drills count as failed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,28 +32,32 @@ class InstallationDrill:
     """One run of a drill file."""
 
     def __init__(self, file: DrillFile, common: Mapping[str, Any], title: str) -> None:
-        """Run nothing yet; `common` has a value for each option that a table leaves out."""
+        """Prepare the run; `common` has a value for each option that a table leaves out."""
         self._title = title
+        # A file without faults still runs its traffic once.
         self._faults = file.faults or [{"name": ""}]
         self._options = [
             [_combined(common, traffic, fault) for traffic in file.traffic]
             for fault in self._faults
         ]
+        """For each fault, the options of each kind of traffic."""
         self._warnings: list[str] = []
         self._reports: list[Report] = []
+        """The reports of the drills that have run, by fault and then by traffic."""
 
     def report(self, reason: str = "the drill has not finished") -> InstallationReport:
         """Return the results so far; drills that have not run count as failed, with `reason`."""
-        blanks = [
-            blank_report(_heading(fault["name"], each["name"]), each)
-            for fault, options in zip(self._faults, self._options, strict=True)
-            for each in options
+        empty_reports = [
+            blank_report(_heading(fault["name"], traffic["name"]), traffic)
+            for fault, all_traffic in zip(self._faults, self._options, strict=True)
+            for traffic in all_traffic
         ]
-        drills = self._reports + [concluded(each, reason) for each in blanks[len(self._reports) :]]
+        not_run = [concluded(drill, reason) for drill in empty_reports[len(self._reports) :]]
+        drills = self._reports + not_run
         return InstallationReport(
             title=self._title,
             started_at=drills[0].started_at,
-            passed=all(each.passed for each in drills),
+            passed=all(drill.passed for drill in drills),
             drills=drills,
             warnings=self._warnings,
         )
@@ -63,24 +69,30 @@ class InstallationDrill:
             CommandUsageError: the options contradict each other or the nodes' configuration.
             NodeRefusedError: a node does not answer before the first fault.
         """
-        rounds = [_plans(clients, options) for options in self._options]
-        documents.urls = [str(url) for plan in rounds[0] for url in plan.urls]
-        self._warnings = _gaps(clients[0], rounds[0])
-        for fault, plans in zip(self._faults, rounds, strict=True):
-            outcome = conduct(plans, clients)
-            self._record(fault["name"], plans, outcome)
+        options_per_fault = [_plans(clients, flags) for flags in self._options]
+        # All faults run under the same traffic, so the options of the first one stand for all.
+        documents.urls = [str(url) for traffic in options_per_fault[0] for url in traffic.urls]
+        self._warnings = _gaps(clients[0], options_per_fault[0])
+
+        for fault, traffic_options in zip(self._faults, options_per_fault, strict=True):
+            outcome = conduct(traffic_options, clients)
+            self._record(fault["name"], traffic_options, outcome)
             if outcome.obstacle:
                 return self.report(f"the fault was not caused, because {outcome.obstacle}")
             documents.reserve(self.report())
         return self.report()
 
-    def _record(self, fault: str, plans: Sequence[DrillOptions], outcome: DrillOutcome) -> None:
+    def _record(
+        self, fault_name: str, traffic_options: Sequence[DrillOptions], outcome: DrillOutcome
+    ) -> None:
+        """Store the reports of one fault: one for each kind of traffic."""
         if not outcome.reports:
-            failed = self.report(outcome.problem or outcome.obstacle).drills
-            self._reports = list(failed[: len(self._reports) + len(plans)])
+            # The sessions did not open, so keep an empty, failed report for each kind of traffic.
+            padded_reports = self.report(outcome.problem or outcome.obstacle).drills
+            self._reports = list(padded_reports[: len(self._reports) + len(traffic_options)])
             return
-        for plan, report in zip(plans, outcome.reports, strict=True):
-            title = _heading(fault, plan.name)
+        for options, report in zip(traffic_options, outcome.reports, strict=True):
+            title = _heading(fault_name, options.name)
             self._reports.append(concluded(replace(report, title=title), outcome.problem))
 
 
@@ -92,8 +104,8 @@ def _combined(
         key: max(traffic[key], fault[key]) for key in traffic.keys() & fault.keys() - {"name"}
     }
     # `url` or `listener` in a [[traffic]] table replaces both top-level options.
-    unset = {"urls": (), "listener": ""} if traffic.keys() & {"urls", "listener"} else {}
-    return {**common, **unset, **fault, **traffic, **limits}
+    cleared_defaults = {"urls": (), "listener": ""} if traffic.keys() & {"urls", "listener"} else {}
+    return {**common, **cleared_defaults, **fault, **traffic, **limits}
 
 
 def _heading(fault: str, traffic: str) -> str:
@@ -101,52 +113,84 @@ def _heading(fault: str, traffic: str) -> str:
 
 
 def _plans(
-    clients: Sequence[AdminClient], options: Sequence[Mapping[str, Any]]
+    admin_clients: Sequence[AdminClient], flags_per_traffic: Sequence[Mapping[str, Any]]
 ) -> list[DrillOptions]:
-    """Return a checked plan for each kind of traffic that runs during one fault."""
-    check_commands(options[0])
-    pool, backend = "", options[0]["backend"]
+    """Return the validated options of each kind of traffic that runs during one fault."""
+    # The fault's options, such as its commands and its backend, are the same in each item.
+    check_commands(flags_per_traffic[0])
+    pool = ""
+    backend = flags_per_traffic[0]["backend"]
     if backend:
-        pool, backend = the_backend(clients[0], None, backend)
-        clients[0].ask("/v1/pins", pool=pool, backend=backend, limit="1")  # This refuses a typo.
-    plans = []
-    for each in options:
+        pool, backend = the_backend(admin_clients[0], None, backend)
+        # The result is not needed: the node refuses this query if it has no such backend.
+        admin_clients[0].ask("/v1/pins", pool=pool, backend=backend, limit="1")
+
+    traffic_options = []
+    for flags in flags_per_traffic:
         try:
-            plans.append(plan_for(clients, {**each, "backend": backend, "backend_pool": pool}))
+            traffic_options.append(
+                plan_for(admin_clients, {**flags, "backend": backend, "backend_pool": pool})
+            )
         except (click.UsageError, CommandUsageError) as error:
-            raise CommandUsageError(f"traffic {each['name']!r}: {error.format_message()}") from None
+            raise CommandUsageError(
+                f"traffic {flags['name']!r}: {error.format_message()}"
+            ) from None
         except NodeRefusedError as error:
-            raise NodeRefusedError(f"traffic {each['name']!r}: {error.format_message()}") from None
-    if backend and not any(pool in plan.pools for plan in plans):
+            raise NodeRefusedError(f"traffic {flags['name']!r}: {error.format_message()}") from None
+
+    if backend and not any(pool in traffic.pools for traffic in traffic_options):
         raise CommandUsageError(
             f"no traffic goes to {pool}/{backend}: add some for the pool {pool}"
         )
-    return plans
+    return traffic_options
 
 
 def _untested(
-    client: AdminClient, listeners: Mapping[str, str], plans: Sequence[DrillOptions]
+    client: AdminClient, listeners: Mapping[str, str], traffic_options: Sequence[DrillOptions]
 ) -> list[str]:
-    """Return the listeners that get no traffic. TCP and UDP may share a port, as for DNS."""
-    udp = []
-    with suppress(NodeRefusedError):  # An old node does not list them.
-        listed = client.ask("/v1/listeners", limit="1")["listeners"]
-        udp = [each.name for each in decode_each(ListenerView, listed) if each.protocol == "udp"]
-    used = {(str(port_of(url)), url.scheme == "udp") for plan in plans for url in plan.urls}
-    return [name for name, at in listeners.items() if (split_port(at)[1], name in udp) not in used]
+    """Return the names of the listeners that get no traffic.
+
+    `listeners` has the bound address of each listener. They are matched with the traffic by port
+    and by whether they use UDP, because TCP and UDP may share a port, as for DNS.
+    """
+    udp_listeners = []
+    with suppress(NodeRefusedError):  # The node's release may not have this endpoint.
+        listeners_json = client.ask("/v1/listeners", limit="1")["listeners"]
+        udp_listeners = [
+            view.name
+            for view in decode_each(ListenerView, listeners_json)
+            if view.protocol == "udp"
+        ]
+    tested_ports = {
+        (str(port_of(url)), url.scheme == "udp")
+        for options in traffic_options
+        for url in options.urls
+    }
+    return [
+        name
+        for name, address in listeners.items()
+        if (split_port(address)[1], name in udp_listeners) not in tested_ports
+    ]
 
 
-def _gaps(client: AdminClient, plans: Sequence[DrillOptions]) -> list[str]:
+def _gaps(client: AdminClient, traffic_options: Sequence[DrillOptions]) -> list[str]:
     """Return a warning for each part of the installation that the verdict says nothing about."""
     status = ask_status(client)
-    used = {pool for plan in plans for pool in plan.pools}
-    pools = [each.name for each in ask_pools(client)]
-    missed = [f"pool {name}" for name in pools if name not in used]
-    missed += [f"listener {name}" for name in _untested(client, status.listeners, plans)]
-    kinds = {SCHEMES[plan.urls[0].scheme] for plan in plans}
-    if status.values and TrafficKind.VALUES not in kinds:
-        missed.append("the Redis port")
-    warnings = [f"{plan.name}: {gap}" for plan in plans if (gap := untested_nodes(client, plan))]
-    if not (plans[0].fault or plans[0].backend):
+    tested_pools = {pool for options in traffic_options for pool in options.pools}
+    pools = [view.name for view in ask_pools(client)]
+    untested = [f"pool {name}" for name in pools if name not in tested_pools]
+    untested += [
+        f"listener {name}" for name in _untested(client, status.listeners, traffic_options)
+    ]
+    kinds = {SCHEMES[options.urls[0].scheme] for options in traffic_options}
+    if status.values and TrafficKind.VALUES not in kinds:  # `values` describes the Redis data.
+        untested.append("the Redis port")
+
+    warnings = [
+        f"{options.name}: {warning}"
+        for options in traffic_options
+        if (warning := untested_nodes(client, options))
+    ]
+    if not (traffic_options[0].fault or traffic_options[0].backend):
         warnings.append("the drill caused no fault, because its file has no [[fault]] table")
-    return warnings + ([f"no traffic tests {', '.join(missed)}"] if missed else [])
+    return warnings + ([f"no traffic tests {', '.join(untested)}"] if untested else [])

@@ -1,8 +1,9 @@
-"""The scenario `machine`: a whole machine is lost, and its floating addresses answer elsewhere.
+"""The drill scenario `machine`: a machine is lost, and its floating addresses must move.
 
-The drill takes the floating addresses and one pool from a configuration file, starts nodes with
-stub backends (*stand-ins*), and cuts one node off. The nodes run in network namespaces
-(`meshlb.testbed.machines`), so the drill can use a live cluster's addresses without reaching it.
+A floating address is a virtual IP that a live node takes over. The drill takes these addresses and
+one pool from a configuration file, starts nodes with stub backends, and cuts one node off. The
+nodes run in network namespaces (`meshlb.testbed.machines`), so the drill can use the addresses of a
+live cluster without disturbing it.
 """
 
 import contextlib
@@ -31,11 +32,12 @@ from meshlb.records import dataclass
 from meshlb.testbed.machines import MOVE_S, SAMPLE, DrillMachines, MachinesError, Network
 
 BACKENDS_MAX: Final = 16
-"""The most backends that get a stand-in; more would only take longer."""
+"""The most backends that get a stub; more would only take longer."""
 
 BACKEND_HEADER: Final = "X-Backend"
+"""The response header in which a stub gives its backend's name."""
 HEAD_BYTES_MAX: Final = 65_536
-"""The longest request head that a stand-in reads; beyond it, it closes the connection."""
+"""The longest request head that a stub reads; after a longer one it closes the connection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,9 @@ class DrilledConfig:
 
     pool: str
     addresses: Sequence[Network]
+    """The floating addresses, with their prefix lengths."""
     backends: Sequence[str]
+    """The names of the pool's backends."""
     sticky: Mapping[str, str]
     """The pool's sticky rule, such as `{"by": "cookie"}`."""
     remarks: Sequence[str] = ()
@@ -52,34 +56,41 @@ class DrilledConfig:
 
 
 def read(path: Path, pool: str | None) -> DrilledConfig:
-    """Return the part of a configuration file to test.
+    """Return the part of a configuration file to test; `pool` is the value of `--pool`.
 
     Raises:
-        NodeRefusedError: it cannot be used, or has several pools and `pool` names none of them.
+        NodeRefusedError: the file cannot be used, or does not have the pool, or has several pools
+            and `pool` is None.
     """
     try:
         settings = load(path)
     except ConfigError as error:
         raise NodeRefusedError(f"{path}: {error.faults[0]}") from None
-    name, chosen = _pool(settings, pool)
+    pool_name, pool_settings = _pool(settings, pool)
+
     remarks = []
     addresses: Sequence[Network] = () if settings.cluster is None else settings.cluster.addresses
     if not addresses:
         addresses = SAMPLE
         remarks.append("cluster.addresses is not set: the drill uses three sample addresses")
-    backends = [str(backend.name) for backend in chosen.backends[:BACKENDS_MAX]]
+    backends = [str(backend.name) for backend in pool_settings.backends[:BACKENDS_MAX]]
+
+    # Use the first sticky rule whose key the drill's sessions can send. That leaves out keys that
+    # a pattern extracts, keys that are learnt from responses, and the Host header.
     sticky = {"by": "cookie"}
-    whole = (
-        it for it in chosen.sticky if not (it.regex or it.learn) and it.key_name.lower() != "host"
+    plain_rules = (
+        candidate
+        for candidate in pool_settings.sticky
+        if not (candidate.regex or candidate.learn) and candidate.key_name.lower() != "host"
     )
-    rule = next((rule for rule in whole if rule.by in _KNOWN), None)
+    rule = next((rule for rule in plain_rules if rule.by in _KNOWN), None)
     if rule is None:
         remarks.append(
-            f"the drill pins the sessions of pool {name} by a cookie, unlike its configuration"
+            f"the drill pins the sessions of pool {pool_name} by a cookie, unlike its configuration"
         )
     else:
         sticky = {"by": rule.by.value, **({"name": rule.name} if rule.name else {})}
-    return DrilledConfig(name, addresses, backends or ["s1", "s2"], sticky, remarks)
+    return DrilledConfig(pool_name, addresses, backends or ["s1", "s2"], sticky, remarks)
 
 
 _KNOWN: Final = (StickyBy.COOKIE, StickyBy.APP_COOKIE, StickyBy.HEADER)
@@ -87,20 +98,22 @@ _KNOWN: Final = (StickyBy.COOKIE, StickyBy.APP_COOKIE, StickyBy.HEADER)
 
 
 def _pool(settings: Settings, name: str | None) -> tuple[str, PoolSettings]:
-    known = {str(each): pool for each, pool in settings.pools.items()}
-    if name is None and len(known) == 1:
-        (name,) = known
-    if name not in known:
+    """Return the name and the settings of the pool `name`, or of the only pool if it is None."""
+    pools = {str(pool_name): pool for pool_name, pool in settings.pools.items()}
+    if name is None and len(pools) == 1:
+        (name,) = pools
+    if name not in pools:
         raise NodeRefusedError(
-            f"name a pool with --pool: {', '.join(known) or 'the file has none'}"
+            f"name a pool with --pool: {', '.join(pools) or 'the file has none'}"
         )
-    return name, known[name]
+    return name, pools[name]
 
 
-def conduct(trial: DrilledConfig, plan: "partial[DrillOptions]") -> DrillOutcome:
-    """Run the drill.
+def conduct(config: DrilledConfig, make_options: "partial[DrillOptions]") -> DrillOutcome:
+    """Move this process into a network namespace of its own, and run the drill there.
 
-    `plan` has the options of the command line, and lacks those that describe the machines.
+    `make_options` has the options of the command line bound to it, and is later called with those
+    that describe the simulated machines.
 
     Raises:
         NodeRefusedError: the network namespaces cannot be set up here.
@@ -114,18 +127,21 @@ def conduct(trial: DrilledConfig, plan: "partial[DrillOptions]") -> DrillOutcome
         ) from None
     with tempfile.TemporaryDirectory(prefix="meshlb-drill-") as folder:
         try:
-            return trio.run(_run, trial, Path(folder), plan)
+            return trio.run(_run, config, Path(folder), make_options)
         except MachinesError as error:
             raise NodeRefusedError(str(error)) from None
 
 
-async def _run(trial: DrilledConfig, folder: Path, plan: "partial[DrillOptions]") -> DrillOutcome:
-    machines = DrillMachines(folder, trial.addresses)
+async def _run(
+    config: DrilledConfig, folder: Path, make_options: "partial[DrillOptions]"
+) -> DrillOutcome:
+    """Start the stub backends and the machines, run the drill, and stop them again."""
+    machines = DrillMachines(folder, config.addresses)
     async with trio.open_nursery() as nursery:
-        tables = [await _pool_with_stand_ins(nursery, trial, machines.address)]
+        toml_tables = [await _pool_with_stand_ins(nursery, config, machines.address)]
         try:
-            await machines.start(f'pool = "{trial.pool}"', "\n".join(tables))
-            outcome = await _drill(trial, machines, plan)
+            await machines.start(f'pool = "{config.pool}"', "\n".join(toml_tables))
+            outcome = await _drill(config, machines, make_options)
         except MachinesError as error:
             outcome = DrillOutcome([], str(error))
         finally:
@@ -135,43 +151,59 @@ async def _run(trial: DrilledConfig, folder: Path, plan: "partial[DrillOptions]"
 
 
 async def _drill(
-    trial: DrilledConfig, machines: DrillMachines, plan: "partial[DrillOptions]"
+    config: DrilledConfig, machines: DrillMachines, make_options: "partial[DrillOptions]"
 ) -> DrillOutcome:
-    holders = await machines.holders(machines.machines)
-    lost = next(m for m in machines.machines if m.node.name == holders[machines.addresses[0]])
-    silent_s: dict[str, float | None] = {}
+    """Cut off the machine that holds the first floating address, while sessions run."""
+    node_by_address = await machines.holders(machines.machines)
+    lost_machine = next(
+        machine
+        for machine in machines.machines
+        if machine.node.name == node_by_address[machines.addresses[0]]
+    )
+    # How long each address of the lost machine was down; None if it did not come back in time.
+    downtime_s: dict[str, float | None] = {}
 
+    # `drill` and `options` are assigned below, before this is called.
     async def disruption() -> None:
         drill.recorder.begin_fault(trio.current_time())
-        machines.lose(lost)
-        theirs = [address for address, name in holders.items() if name == lost.node.name]
-        silent_s.update(await machines.silent_s(theirs))
+        machines.lose(lost_machine)
+        lost_addresses = [
+            address for address, name in node_by_address.items() if name == lost_machine.node.name
+        ]
+        downtime_s.update(await machines.silent_s(lost_addresses))
         await trio.sleep(options.hold_s)
         drill.recorder.end_fault(trio.current_time())
-        machines.bring_back(lost)
-        await trio.sleep(options.round_s)
+        machines.bring_back(lost_machine)
+        await trio.sleep(options.round_s)  # Time for one more request of each session.
 
-    by = trial.sticky["by"]
-    name = trial.sticky.get("name", "")
+    sticky_by = config.sticky["by"]
+    name = config.sticky.get("name", "")
     urls = [httpx.URL(f"http://{Address(address, 80)}/") for address in machines.addresses]
-    options = plan(
+    options = make_options(
         scenario="machine",
-        pools=[trial.pool],
+        pools=[config.pool],
         urls=urls,
         addresses=urls,
         backend_header=BACKEND_HEADER,
-        header=name if by == StickyBy.HEADER else "",
-        cookie=name if by == StickyBy.APP_COOKIE else "",
+        header=name if sticky_by == StickyBy.HEADER else "",
+        cookie=name if sticky_by == StickyBy.APP_COOKIE else "",
     )
-    # The lost node sees all backends as down, which must not excuse a session that moves.
-    clients = [AdminClient(f"unix:{m.admin}", token=None) for m in machines.machines if m != lost]
-    drill = Drill([options], clients, disruption=disruption)
+
+    # Leave out the admin API of the lost node. It sees all backends as down, which would excuse any
+    # session that moves to another backend.
+    admin_clients = [
+        AdminClient(f"unix:{machine.admin}", token=None)
+        for machine in machines.machines
+        if machine != lost_machine
+    ]
+    drill = Drill([options], admin_clients, disruption=disruption)
     outcome = await drill.run()
-    away = [address for address, waited_s in silent_s.items() if waited_s is None]
-    if away:
-        problem = f"{', '.join(away)} did not answer again within {MOVE_S:g} s"
+
+    dead_addresses = [address for address, waited_s in downtime_s.items() if waited_s is None]
+    if dead_addresses:
+        problem = f"{', '.join(dead_addresses)} did not answer again within {MOVE_S:g} s"
         return replace(outcome, problem=problem)
-    rounded_s = {address: round(waited_s or 0.0, 1) for address, waited_s in silent_s.items()}
+    rounded_s = {address: round(waited_s or 0.0, 1) for address, waited_s in downtime_s.items()}
     reports = [replace(report, addresses_silent_s=rounded_s) for report in outcome.reports]
     return replace(outcome, reports=reports)
 
@@ -179,23 +211,27 @@ async def _drill(
 # The backends ------------------------------------------------------------------------------
 
 
-async def _pool_with_stand_ins(nursery: trio.Nursery, trial: DrilledConfig, host: str) -> str:
-    """Start a stand-in for each backend; return the pool's table as TOML."""
-    rule = ", ".join(f"{option} = {json.dumps(value)}" for option, value in trial.sticky.items())
-    lines = [f"[pool.{trial.pool}]", f"sticky = [{{ {rule} }}]"]
-    lines += [f"[pool.{trial.pool}.health]", 'interval = "500ms"', "rise = 1"]
-    cookie = trial.sticky["name"] if trial.sticky["by"] == StickyBy.APP_COOKIE else ""
-    for name in trial.backends:
+async def _pool_with_stand_ins(nursery: trio.Nursery, config: DrilledConfig, host: str) -> str:
+    """Start a stub on `host` for each backend; return the pool's table as TOML."""
+    rule = ", ".join(f"{option} = {json.dumps(value)}" for option, value in config.sticky.items())
+    lines = [f"[pool.{config.pool}]", f"sticky = [{{ {rule} }}]"]
+    lines += [f"[pool.{config.pool}.health]", 'interval = "500ms"', "rise = 1"]
+    cookie = config.sticky["name"] if config.sticky["by"] == StickyBy.APP_COOKIE else ""
+    for name in config.backends:
         listeners = await trio.open_tcp_listeners(0, host=host)
         port = listeners[0].socket.getsockname()[1]
         nursery.start_soon(trio.serve_listeners, partial(_stand_in, name, cookie), listeners)
-        lines += [f"[[pool.{trial.pool}.backend]]", f'name = "{name}"']
+        lines += [f"[[pool.{config.pool}.backend]]", f'name = "{name}"']
         lines += [f'address = "{Address(host, port)}"']
     return "\n".join(lines)
 
 
 async def _stand_in(name: str, cookie: str, stream: trio.SocketStream) -> None:
-    """Answer each GET with the backend's name; set `cookie`, if given, for new clients."""
+    """Answer each GET with the backend's name in `BACKEND_HEADER`.
+
+    Unless `cookie` is empty, set a cookie of that name for each client that does not send it, as an
+    application with its own session cookie does.
+    """
     head = b""
     with contextlib.suppress(trio.BrokenResourceError):
         async for chunk in stream:

@@ -1,4 +1,4 @@
-"""Builds the HTML, SVG and XML of a drill's documents, so that text in them stays text. Pure."""
+"""Builds the HTML, SVG and XML of a drill's reports as element trees, so that text is escaped."""
 
 from xml.etree.ElementTree import Element
 
@@ -19,6 +19,7 @@ def tag(name: str, /, *children: Element | str, **attributes: object) -> Element
         if not isinstance(child, str):
             element.append(child)
         elif len(element):
+            # ElementTree stores text that follows a child element as that element's `tail`.
             element[-1].tail = (element[-1].tail or "") + legible_lines(child)
         else:
             element.text = (element.text or "") + legible_lines(child)

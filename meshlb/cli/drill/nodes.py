@@ -1,10 +1,11 @@
-"""A drill's access to the nodes' admin APIs, and its override of a backend's state.
+"""Gives a drill access to the nodes' admin APIs: to watch them, and to drain a backend.
 
 Any node may be killed during a drill, so all are polled, and changes go to the first that answers.
 Events are found by comparing a node's successive responses, which works with every release.
 
-A drill that takes a backend out of service undoes that however it ends, except by SIGKILL. Then a
-finding names the override, and `meshlb ready` undoes it.
+A drill takes a backend out of service with an override, a state that takes precedence over the
+configuration. It undoes the override however it ends, except by SIGKILL. In that case
+`meshlb status` reports the override, and `meshlb ready` undoes it.
 """
 
 import os
@@ -47,18 +48,21 @@ from meshlb.views import (
 V = TypeVar("V")
 
 ASK_S_MAX: Final = 3.0
+"""The time-out of an ordinary request to an admin API."""
 OVERRIDE_S_MAX: Final = 15.0
-"""Time-outs of a query and of an override, for which the node waits for silent members."""
+"""The time-out for setting an override, during which the node waits for silent members."""
 POLL_S: Final = 0.5
+"""The pause between two polls of a node."""
 ASKED_AT_ONCE: Final = 4
-"""The most concurrent requests to one node, so that the drill does not slow its clients."""
+"""The most concurrent look-ups of pins at one node, so that the drill does not slow its clients."""
 
 REVOKE_S_MAX: Final = 60.0
-"""How long to try to take an override back while no node answers."""
+"""How long to keep trying to undo an override, for example while no node answers."""
 TRY_AGAIN_S: Final = 0.5
+"""The pause between those attempts."""
 
 LISTENER_SCHEMES: Final = {"tcp": ("tcp", "tls"), "udp": ("udp", "udp")}
-"""The schemes without and with TLS, for the protocols that are not HTTP."""
+"""The URL schemes, without and with TLS, for each listener protocol other than HTTP."""
 
 
 class DrillNode:
@@ -67,13 +71,14 @@ class DrillNode:
     def __init__(self, client: AdminClient) -> None:
         self.address = client.address
         self.answers = True
-        """False once a request got no answer; `DrillNodes.run` finds out when the node is back."""
+        """False after a request without a response, until a later one (such as a poll) gets one."""
         self.name = ""
         """The node's name; empty until it has answered."""
         self.was_polled = False
+        """Whether the first poll has ended, with or without a response."""
         self._client = client
         self.turns = trio.CapacityLimiter(ASKED_AT_ONCE)
-        """Limits the concurrent look-ups of pins at this node."""
+        """Limits the concurrent look-ups of pins (stick-table entries) at this node."""
 
     async def ask(
         self, method: str, path: str, *, timeout_s: float = ASK_S_MAX, **arguments: Any
@@ -84,26 +89,27 @@ class DrillNode:
             return self._client.send(method, path, timeout_s=timeout_s, **arguments)
 
         try:
-            answer = await trio.to_thread.run_sync(send)
+            response = await trio.to_thread.run_sync(send)
         except NodeRefusedError as error:
-            self.answers = bool(error.code)
+            self.answers = bool(error.code)  # After a time-out, for example, it has no code.
             raise
         self.answers = True
-        return answer
+        return response
 
     async def listed(self, name: str, view: type[V]) -> list[V]:
-        """Return a list of the admin API, such as `pools`."""
+        """Fetch a list such as `/v1/pools`, and decode each item as the class `view`."""
         return decode_each(view, (await self.ask("GET", f"/v1/{name}"))[name])
 
 
 class DrillNodes:
-    """Queries all given nodes about one pool, or about the pools of one split.
+    """Watches all nodes of `--admin` for one pool, or for the pools of one traffic split.
 
-    The backends of a split are called `POOL/NAME`.
+    A split divides a route's new sessions between several pools. Its backends are called
+    `POOL/NAME` here.
 
     Attributes:
         cluster: the cluster as the first node to answer has described it.
-        floating_addresses: the cluster's floating addresses, without their prefix lengths.
+        floating_addresses: the cluster's virtual IPs, without their prefix lengths.
     """
 
     def __init__(
@@ -121,24 +127,29 @@ class DrillNodes:
         self._nodes = [DrillNode(client) for client in clients]
         self.outages = outages
         self._branches = [self]
+        """The objects that record the results of this object's polls: itself and its children."""
         self._owner = DRILL + secrets.token_hex(8)
+        """This drill's name in the rollout record; see `sign`."""
 
     def branch(self, pools: Sequence[str]) -> "DrillNodes":
-        """Return a view of these nodes for other pools. It shares this object's polling."""
-        branch = DrillNodes([], pools, Outages(), self.recorder.branch())
-        branch._nodes = self._nodes
-        self._branches.append(branch)
-        return branch
+        """Return an object that watches the same nodes for other pools.
+
+        It has its own outages and timeline, but gets its data from this object's polls.
+        """
+        child = DrillNodes([], pools, Outages(), self.recorder.branch())
+        child._nodes = self._nodes
+        self._branches.append(child)
+        return child
 
     @property
     def pool(self) -> str:
-        """The only pool."""
+        """The pool's name. This may be used only if there is exactly one pool."""
         (pool,) = self.pools
         return pool
 
     @property
     def were_polled(self) -> bool:
-        """Whether each node has been asked once, so that later changes are noticed."""
+        """Whether each node has been polled once, so that later changes are noticed."""
         return all(node.was_polled for node in self._nodes)
 
     async def run(self) -> None:
@@ -149,13 +160,13 @@ class DrillNodes:
 
     async def _follow(self, node: DrillNode) -> None:
         while True:
-            asked_at = trio.current_time()
+            polled_at = trio.current_time()
             try:
                 await self._poll(node)
             except NodeRefusedError as error:
-                if not error.code:
-                    for branch in self._branches:
-                        branch.recorder.silent(node.name, asked_at, trio.current_time())
+                if not error.code:  # The node has not responded at all.
+                    for subscriber in self._branches:
+                        subscriber.recorder.silent(node.name, polled_at, trio.current_time())
             node.was_polled = True
             await trio.sleep(POLL_S)
 
@@ -165,10 +176,11 @@ class DrillNodes:
         members = await node.listed("members", MemberView)
         node.name = status.node
         splits = []
-        if any(len(branch.pools) > 1 for branch in self._branches):
+        # Only traffic that goes to a split has several pools.
+        if any(len(subscriber.pools) > 1 for subscriber in self._branches):
             splits = await node.listed("splits", SplitView)
-        for branch in self._branches:
-            branch.record(status, members, pools, splits)
+        for subscriber in self._branches:
+            subscriber.record(status, members, pools, splits)
 
     def record(
         self,
@@ -180,22 +192,25 @@ class DrillNodes:
         """Record one node's responses to a poll."""
         backends = self._note_backends(pools)
         states = states_reported(status, members, backends)
+
+        # If the pools form a split, record their weights. An operator may also move the sessions
+        # out of one of them, which excuses their change of backend as an outage does.
         for split in splits:
-            if {version.name for version in split.pools} != set(self.pools):
+            if {split_pool.name for split_pool in split.pools} != set(self.pools):
                 continue
-            for version in split.pools:
-                states["split", version.name] = str(version.weight)
+            for split_pool in split.pools:
+                states["split", split_pool.name] = str(split_pool.weight)
                 for name in backends:
-                    if version.moves_sessions and name.startswith(f"{version.name}/"):
+                    if split_pool.moves_sessions and name.startswith(f"{split_pool.name}/"):
                         self.outages.add(name, "its sessions were moved", trio.current_time())
         self.recorder.reported(status.node, states, trio.current_time())
-        if not self.cluster.members:
-            self.floating_addresses = [each.partition("/")[0] for each in status.addresses]
+        if not self.cluster.members:  # This is the first response.
+            self.floating_addresses = [cidr.partition("/")[0] for cidr in status.addresses]
             self.cluster = DrilledCluster(
                 name=status.cluster,
                 members=[
-                    DrilledMember(each.name, each.address, each.version, each.state)
-                    for each in members
+                    DrilledMember(member.name, member.address, member.version, member.state)
+                    for member in members
                 ],
                 backends={name: backend.address for name, backend in backends.items()},
             )
@@ -214,82 +229,96 @@ class DrillNodes:
         return self._note_backends(pools)
 
     def _note_backends(self, pools: Sequence[PoolView]) -> dict[str, BackendView]:
+        """Record the outages in a node's list of pools; return the watched backends by name."""
         backends = {
             self._name(pool.name, backend.name): backend
             for pool in pools
             if pool.name in self.pools
             for backend in pool.backends
         }
-        named = ({**each.json, "name": name} for name, each in backends.items())
-        self.outages.note(named, trio.current_time())
+        backends_json = ({**view.json, "name": name} for name, view in backends.items())
+        self.outages.note(backends_json, trio.current_time())
         return backends
 
     def _name(self, pool: str, backend: str) -> str:
         return f"{pool}/{backend}" if len(self.pools) > 1 else backend
 
     async def pins(self, *keys: str, or_cookie: bool = False) -> list[ReportedPin] | None:
-        """Return the pin of a session from each node that knows one; None if none can be asked.
+        """Ask all nodes for the pins (stick-table entries) of a session's keys.
 
-        With `or_cookie`, a load-balancer cookie that has no pin yet counts as one.
+        Return the pin from each node that knows one. Return None if none was found, and for some
+        pool and key no node has responded.
+
+        With `or_cookie`, a load-balancer cookie that has no pin yet counts as a pin.
         """
-        found: list[tuple[str, Explanation]] = []
+        found_pins: list[tuple[str, Explanation]] = []
         unanswered = set(product(self.pools, keys))
 
-        async def ask(node: DrillNode, pool: str, key: str) -> None:
+        async def look_up(node: DrillNode, pool: str, key: str) -> None:
             try:
                 async with node.turns:
-                    if not node.answers:  # Or each session would wait for its own time-out.
+                    # The node may have gone silent while this task waited for the limiter. Without
+                    # this check, each session would wait for a time-out of its own.
+                    if not node.answers:
                         return
-                    answer = await node.ask("GET", "/v1/explain", pool=pool, key=key)
+                    response = await node.ask("GET", "/v1/explain", pool=pool, key=key)
             except NodeRefusedError as error:
-                if error.code:
+                if error.code:  # An error response, such as for an unknown key, is an answer too.
                     unanswered.discard((pool, key))
                 return
             unanswered.discard((pool, key))
-            pin = decode(Explanation, answer)
+            pin = decode(Explanation, response)
             if or_cookie or pin.rank != RANK_OF_COOKIES:
-                found.append((pool, pin))
+                found_pins.append((pool, pin))
 
         async with trio.open_nursery() as nursery:
             for node, pool, key in product(self._nodes, self.pools, keys):
                 if node.answers:
-                    nursery.start_soon(ask, node, pool, key)
-        if unanswered and not found:
+                    nursery.start_soon(look_up, node, pool, key)
+        if unanswered and not found_pins:
             return None
+
         # When a session leaves a pool of a split, its pin there names the new pool. Some nodes may
         # still report the old pin, so ignore all pins of that key.
-        left = {pin.key for _, pin in found if pool_named_by(BackendName(pin.backend))}
+        moved_keys = {pin.key for _, pin in found_pins if pool_named_by(BackendName(pin.backend))}
         return [
             ReportedPin(
                 self._name(pool, pin.backend),
                 pin.epoch,
-                agreed=pin.rank == "quorate",
+                agreed=pin.rank == "quorate",  # Nodes of the majority have agreed on it.
                 pool=pool if len(self.pools) > 1 else "",
             )
-            for pool, pin in found
-            if pin.key not in left
+            for pool, pin in found_pins
+            if pin.key not in moved_keys
         ]
 
     async def first(self) -> DrillNode:
-        """Return a node that answers now.
+        """Return the first node that answers now, and knows the pools.
 
         Raises:
-            NodeRefusedError: no node answers; the reason is that of the last node.
+            NodeRefusedError: there is no such node; the message is the last node's error.
         """
-        refusal = NodeRefusedError("the drill has no node's admin address; give one with --admin")
+        last_error = NodeRefusedError(
+            "the drill has no node's admin address; give one with --admin"
+        )
         for node in self._nodes:
             try:
                 await self.backends(node)
             except NodeRefusedError as error:
-                refusal = error
+                last_error = error
             else:
                 return node
-        raise refusal
+        raise last_error
 
     async def lost_redundancy(self) -> str:
-        """Describe which redundancy the cluster or a tested pool has lost; raises like `first`."""
-        node, tested = await self.first(), {pool for each in self._branches for pool in each.pools}
-        pools = [it for it in await node.listed("pools", PoolView) if it.name in tested]
+        """Describe the redundancy that the cluster or a tested pool has lost; "" if none.
+
+        Raises:
+            NodeRefusedError: the nodes cannot be queried.
+        """
+        node = await self.first()
+        tested_pools = {pool for subscriber in self._branches for pool in subscriber.pools}
+        pools = [view for view in await node.listed("pools", PoolView) if view.name in tested_pools]
         members = await node.listed("members", MemberView)
         status = decode(StatusView, await node.ask("GET", "/v1/status"))
         return "; ".join(lost_redundancy(status, members, pools))
@@ -297,16 +326,24 @@ class DrillNodes:
     async def sign(
         self, node: DrillNode, backend: str, override_at: str, *, is_over: bool = False
     ) -> None:
-        """Record that this drill set an override, so that nodes can report it if the drill dies.
+        """Register an override as this drill's, so that the nodes can report it if the drill dies.
 
-        `override_at` is the override's timestamp; an empty string removes the note. The note goes
-        into the pool's rollout record, so nothing is written while a rollout may own that record.
+        The note goes into the pool's rollout record, in which `meshlb rollout` keeps its progress.
+        So nothing is written while a rollout may own that record.
+
+        Args:
+            node: the node through which the record is changed.
+            backend: the backend that has the override.
+            override_at: the override's timestamp; an empty string removes the note.
+            is_over: whether the drill is ending, so that the record names no running process.
         """
         path = f"/v1/pools/{in_path(self.pool)}/rollout"
         with suppress(NodeRefusedError):  # Releases up to 0.3.2 keep no record.
             record = await node.ask("GET", path)
             progress = progress_in(record)
+            # `is_running` returns None if it cannot tell, as for a process on another machine.
             if record["owner"].startswith(DRILL) or is_running(progress.process) is False:
+                # `held` lists the overrides that the record's owner has yet to undo.
                 progress.held[backend] = [override_at, DRILL]
                 if not override_at:
                     del progress.held[backend]
@@ -325,7 +362,7 @@ class DrillNodes:
 
 
 class Override:
-    """The state `draining` or `maintenance` for one backend, for a limited time.
+    """Puts one backend into the state `draining` or `maintenance` for a limited time.
 
     Attributes:
         problem: why the override could not be undone; empty if it was.
@@ -338,7 +375,9 @@ class Override:
         self._state = state
 
     async def check(self) -> None:
-        """Check that the override leaves a backend up, and that undoing it restores the state.
+        """Check that another backend can serve meanwhile, and that this one is up now.
+
+        Undoing the override sets the state `up`, so any other state would not be restored.
 
         Raises:
             NodeRefusedError: the backend is unknown, out of service, or the only one that is up.
@@ -350,61 +389,78 @@ class Override:
             raise NodeRefusedError(f"the pool {pool!r} has no backend {name!r}")
         if backends[name].state != "up":
             raise NodeRefusedError(f"{name} is already out of service: {backends[name].state}")
-        if not any(serves(each) for other, each in backends.items() if other != name):
+        if not any(
+            serves(backend) for other_name, backend in backends.items() if other_name != name
+        ):
             raise NodeRefusedError(f"{name} is the only backend of the pool {pool!r} that is up")
 
     async def hold(self, seconds: float) -> None:
-        """Set the state, wait, and take it back, whatever happens meanwhile.
+        """Set the state, wait for `seconds`, and undo it, even after cancellation.
 
         Raises:
-            NodeRefusedError: the override was refused; nothing is left of it.
+            NodeRefusedError: a node has refused or failed to answer. The override is undone as
+                usual.
         """
         node = await self._nodes.first()
-        ours: OverrideView | None = None
-        may_apply = True
+        own_override: OverrideView | None = None
+        may_be_set = True
         try:
             await self._nodes.set_state(node, self._backend, self._state)
-            ours = await self._latest(node)
+            own_override = await self._latest(node)
             with trio.move_on_after(seconds):
+                # Keep renewing the note, or the nodes would take the drill for dead.
                 while True:
-                    await self._sign(node, ours)
+                    await self._sign(node, own_override)
                     await trio.sleep(RENEW_S)
         except NodeRefusedError as error:
-            may_apply = error.code != "role_needed"
+            # A token without the role has changed nothing, and could not undo anything either.
+            # After any other error, the override may have been set.
+            may_be_set = error.code != "role_needed"
             raise
         finally:
-            if may_apply:
+            if may_be_set:
                 with trio.CancelScope(shield=True):
-                    await self._revoke(ours)
-                    await self._sign(node, ours, is_over=True)
+                    await self._revoke(own_override)
+                    await self._sign(node, own_override, is_over=True)
 
     async def _sign(
-        self, node: DrillNode, ours: OverrideView | None, *, is_over: bool = False
+        self, node: DrillNode, own_override: OverrideView | None, *, is_over: bool = False
     ) -> None:
-        if ours is not None:
-            override_at = "" if is_over and not self.problem else ours.at
+        """Register the override, if it is known, as this drill's; see `DrillNodes.sign`."""
+        if own_override is not None:
+            # If the override could not be undone, leave the note, so that the nodes report it.
+            override_at = "" if is_over and not self.problem else own_override.at
             await self._nodes.sign(node, self._backend, override_at, is_over=is_over)
 
-    async def _revoke(self, ours: OverrideView | None) -> None:
-        reason = ""
+    async def _revoke(self, own_override: OverrideView | None) -> None:
+        """Undo the override through any node; set `problem` if that keeps failing.
+
+        `own_override` is None if the drill has not been able to read its override back.
+        """
+        last_error = ""
         with trio.move_on_after(REVOKE_S_MAX):
             while True:
                 try:
                     node = await self._nodes.first()
-                    latest = await self._latest(node)
-                    # An override that somebody else has made since then is not ours to take back.
-                    if ours is None or latest is None or latest.at <= ours.at:
+                    current_override = await self._latest(node)
+                    # Leave an override alone that somebody else has set since then.
+                    if (
+                        own_override is None
+                        or current_override is None
+                        or current_override.at <= own_override.at
+                    ):
                         await self._nodes.set_state(node, self._backend, "up")
                     return
                 except NodeRefusedError as error:
-                    reason = error.format_message()
+                    last_error = error.format_message()
                     await trio.sleep(TRY_AGAIN_S)
         self.problem = (
             f"{self._backend} may still be {self._state}, because the drill could not undo that:"
-            f" {reason}; run `meshlb ready {self._backend} --pool {self._nodes.pool}`"
+            f" {last_error}; run `meshlb ready {self._backend} --pool {self._nodes.pool}`"
         )
 
     async def _latest(self, node: DrillNode) -> OverrideView | None:
+        """Return the backend's current override, which the admin API calls `order`."""
         return (await self._nodes.backends(node))[self._backend].order
 
 
@@ -433,7 +489,10 @@ def parse_urls(texts: Sequence[str]) -> list[httpx.URL]:
 
 
 def public(address: str) -> str:
-    """Return a URL or an admin address without its login, parameters and query."""
+    """Return a URL or an admin address without its login, parameters and query.
+
+    Those parts may hold secrets.
+    """
     return re.split("[;?#]", re.sub(r"^(\w+://)?[^/?#]*@", r"\1", address))[0]
 
 
@@ -456,43 +515,49 @@ def site(url: httpx.URL, host: str, path: str) -> str:
     `host` (the Host header, perhaps with a port) and `path`, if given, replace those of `url`.
     """
     netloc = host or url.netloc.decode()
+    # If `host` has no port, keep that of `url`. Colons before a `]` belong to an IPv6 address.
     if host and url.port and not host.rpartition("]")[2].count(":"):
         netloc += f":{url.port}"
     return f"{url.scheme}://{netloc}{(at_path(url, path) if path else url).raw_path.decode()}"
 
 
-def listener_urls(clients: Sequence[AdminClient], name: str = "") -> list[httpx.URL]:
-    """Return the URL of each node's listener `name`, or of its only one.
+def listener_urls(admin_clients: Sequence[AdminClient], name: str = "") -> list[httpx.URL]:
+    """Return the URL of each node's listener `name`, or of its only listener if that is empty.
 
     Raises:
-        click.UsageError: a node has several listeners, or none.
+        click.UsageError: a node has no such listener, or has several and `name` is empty.
         NodeRefusedError: a node does not answer.
     """
     urls = []
-    for client in clients:
+    for client in admin_clients:
         status = ask_status(client)
         url = listener(status, client.address, name)
-        with suppress(NodeRefusedError):  # A node that does not list them is taken to serve HTTP.
-            listed = client.ask("/v1/listeners", limit="1")["listeners"]
-            for each in decode_each(ListenerView, listed):
-                if each.name == (name or next(iter(status.listeners))):
-                    schemes = LISTENER_SCHEMES.get(each.protocol, ("http", "https"))
-                    url = url.copy_with(scheme=schemes[each.tls], port=port_of(url))
+        # Correct the scheme. A node that does not list its listeners is assumed to serve HTTP.
+        with suppress(NodeRefusedError):
+            listeners_json = client.ask("/v1/listeners", limit="1")["listeners"]
+            for view in decode_each(ListenerView, listeners_json):
+                if view.name == (name or next(iter(status.listeners))):
+                    plain_scheme, tls_scheme = LISTENER_SCHEMES.get(
+                        view.protocol, ("http", "https")
+                    )
+                    scheme = tls_scheme if view.tls else plain_scheme
+                    url = url.copy_with(scheme=scheme, port=port_of(url))
         urls.append(url)
     return urls
 
 
 def listener(status: StatusView, admin: str, name: str = "") -> httpx.URL:
-    """Return the URL of a node's listener, from its response to `/v1/status`.
+    """Return the `http://` URL of a node's listener, from its response to `/v1/status`.
 
-    For a listener that is bound to all addresses, the URL gets the host of the address `admin`.
+    If `name` is empty, the node must have exactly one listener. For a listener that is bound to all
+    addresses, the URL gets the host of `admin`, the address of the node's admin API.
     """
     listeners = status.listeners
     if name not in listeners and (name or len(listeners) != 1):
-        known = ", ".join(f"{name} at {bound}" for name, bound in listeners.items()) or "none"
+        listing = ", ".join(f"{name} at {bound}" for name, bound in listeners.items()) or "none"
         raise click.UsageError(
             "name a listener with --listener, or give each node's client address with --url;"
-            f" listeners of {status.node}: {known}"
+            f" listeners of {status.node}: {listing}"
         )
     bound = Address.parse(listeners[name or next(iter(listeners))])
     host = bound.host

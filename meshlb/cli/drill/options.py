@@ -1,4 +1,4 @@
-"""The options of a drill for one kind of traffic, and which of them go together. Pure."""
+"""The options of a drill for one kind of traffic, and the rules for combining them."""
 
 import math
 import re
@@ -17,10 +17,12 @@ from meshlb.testbed.judgement import Limits
 from meshlb.text.host_port import in_brackets
 
 STATES: Final = {"drain": "draining", "maintenance": "maintenance"}
-"""The state that a scenario gives its backend. Each can be undone, unlike `leave`."""
+"""The state into which each of these scenarios puts its backend. Both can be undone, unlike
+`meshlb leave`.
+"""
 
 SESSION: Final = "{session}"
-"""The placeholder for a session's key in whatever it sends."""
+"""The placeholder that is replaced with a session's key in whatever the session sends."""
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
 
@@ -29,7 +31,7 @@ DATAGRAM_BYTES_MAX: Final = 65_507
 
 
 class TrafficKind(StrEnum):
-    """What the sessions send, as reports and errors call it."""
+    """What the sessions send. The values are the names used in reports and error messages."""
 
     HTTP = "HTTP requests"
     WEBSOCKET = "WebSockets"
@@ -47,7 +49,10 @@ SCHEMES: Final = {
     "udp": TrafficKind.UDP,
     **dict.fromkeys(("redis", "rediss"), TrafficKind.VALUES),
 }
+"""The kind of traffic that each URL scheme implies; `DrillOptions.kind` refines it by the flags."""
 
+# Groups of fields of `DrillOptions`: for all traffic whose responses can be checked, for traffic
+# that also sends the operator's bytes, and for traffic over HTTP.
 _READING: Final = frozenset({"expect", "backend_pattern", "key_pattern", "no_sticky", "room_size"})
 _SENDING: Final = _READING | {"send", "send_first"}
 _WEB: Final = _SENDING | {"header", "cookie", "backend_header", "fields"}
@@ -61,7 +66,9 @@ OPTIONS_OF_KINDS: Final = {
     TrafficKind.VALUES: frozenset[str](),
     TrafficKind.PROBE: _READING | {"probe", "connect"},
 }
-"""The options specific to each kind. Others are refused: ignoring one would weaken the drill."""
+"""The traffic options that apply to each kind of traffic. The others among them are refused,
+because ignoring one would weaken the drill unnoticed.
+"""
 
 
 def port_of(url: httpx.URL) -> int:
@@ -75,13 +82,17 @@ def has_tls(url: httpx.URL) -> bool:
 
 
 def at_path(url: httpx.URL, path: str) -> httpx.URL:
-    """Return `path`, which may have a query, at the host of `url`."""
+    """Return `url` with its path and query replaced by `path`, which may have a query."""
+    # Parsing it as part of a dummy URL percent-encodes the path.
     return url.copy_with(raw_path=httpx.URL(f"http://host{path}").raw_path)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrillOptions:
-    """The options of the command line; `command` describes most of them.
+    """The options of a drill for one kind of traffic.
+
+    Most fields hold the flag of the same name, which `meshlb drill --help` describes. `preparation`
+    fills in the others from DNS and from what the nodes report.
 
     Raises:
         click.UsageError: the options contradict each other.
@@ -89,31 +100,40 @@ class DrillOptions:
 
     scenario: str = "watch"
     backend: str = ""
+    """The backend that the scenario `drain` or `maintenance` takes out of service."""
     hold_s: float = 10.0
+    """How long the fault lasts."""
     seconds: float = math.inf
+    """The time after which the scenario is stopped."""
     settle_s: float = 10.0
     """How long, in addition to `timeout_s`, sessions may take to be served again at the end."""
     urls: Sequence[httpx.URL]
+    """The URLs to which the sessions send their requests."""
     site: httpx.URL | None = None
-    """The only `--url`, if it has a name that the model clients resolve."""
+    """The URL with the site's DNS name, if that is the only `--url` and the drill resolves it."""
     addresses: Sequence[httpx.URL] = ()
-    """The URLs at which the model clients begin."""
+    """The URLs at which the realistic clients (see `clients`) start: one for each address of
+    `site`, or else `urls`.
+    """
     unreachable: Sequence[str] = ()
     """The addresses of the site that are left out, because this machine has no route to them."""
     hosts: Sequence[str] = ()
-    """The IP addresses to which the URLs led at the start."""
+    """The IP addresses to which the URLs resolved at the start."""
     sessions: int = 50
     room_size: int | None = None
+    """How many sessions share each session key, and so form a room; None if none do."""
     rate: float = 20.0
     timeout_s: float = 5.0
     websocket: str = ""
     host: str = ""
-    """The Host field, and the name in the nodes' certificates; empty: that of the URL."""
+    """The Host header, and the name in the nodes' certificates; by default the URL's host."""
     header: str = ""
+    """The request header that carries the session key, if any."""
     cookie: str = ""
-    """The cookie that carries the session key; empty: the one that the pool pins by."""
+    """The cookie that carries the session key; if empty, the drill finds it out."""
     backend_header: str = ""
     max_gap_s: float = Limits().max_gap_s
+    """The longest acceptable wait for a good response."""
     max_gap_for: str = "sessions"
     max_errors: int = Limits().max_errors
     fault: str = ""
@@ -124,7 +144,9 @@ class DrillOptions:
     name: str = ""
     """The name of this traffic in a drill file."""
     pools: Sequence[str] = ()
-    """The sessions' pool, or all pools of their split; empty if there are no pins to look up."""
+    """The sessions' pool, or all pools between which their route splits its traffic. It is empty if
+    there are no pins (stick-table entries) to look up.
+    """
     backend_pool: str = ""
     """The pool of `backend`."""
     send: bytes = b""
@@ -134,8 +156,10 @@ class DrillOptions:
     key_pattern: re.Pattern[bytes] | None = None
     method: str = ""
     fields: Sequence[tuple[str, str]] = ()
+    """Further request headers, from `--field`."""
     socket_io: str = ""
     connect: httpx.URL | None = None
+    """The destination to reach through the forward proxies at `urls`, if any."""
     probe: str = ""
     keep_open: bool = False
     sources: Sequence[str] = ()
@@ -147,8 +171,9 @@ class DrillOptions:
     def __post_init__(self) -> None:
         self._check_traffic()
         if (self.scenario in STATES) != bool(self.backend):
-            wanted = "needs a" if self.scenario in STATES else "takes no"
-            raise click.UsageError(f"the scenario {self.scenario!r} {wanted} BACKEND")
+            requirement = "needs a" if self.scenario in STATES else "takes no"
+            raise click.UsageError(f"the scenario {self.scenario!r} {requirement} BACKEND")
+        # Each session has to send a request during the fault.
         if (self.backend or self.fault) and self.hold_s < self.round_s:
             raise click.UsageError(
                 f"--hold {self.hold_s:g} is too short: {self.sessions} sessions at --rate"
@@ -163,7 +188,10 @@ class DrillOptions:
             raise click.UsageError(
                 "each --url must have the same protocol; to mix them, use a file"
             )
-        for name in sorted(set().union(*OPTIONS_OF_KINDS.values()) - OPTIONS_OF_KINDS[self.kind]):
+
+        # Refuse the options that belong only to other kinds of traffic.
+        traffic_options = set().union(*OPTIONS_OF_KINDS.values())
+        for name in sorted(traffic_options - OPTIONS_OF_KINDS[self.kind]):
             if getattr(self, name):
                 flag = "field" if name == "fields" else name.replace("_", "-")
                 raise click.UsageError(f"--{flag} does not apply to {self.kind}: leave it out")
@@ -183,6 +211,7 @@ class DrillOptions:
             raise click.UsageError("--client-key is the key of a certificate: give --client-cert")
         if self.client_cert and not all(map(has_tls, self.urls)):
             raise click.UsageError("--client-cert needs TLS in each --url, such as https://")
+        # Only the Redis port accepts a password without a user.
         if (
             self.password
             and self.kind is not TrafficKind.VALUES
@@ -192,7 +221,7 @@ class DrillOptions:
 
     @property
     def kind(self) -> TrafficKind:
-        """What the sessions send."""
+        """The kind of traffic, which follows from the flags and the URL's scheme."""
         if self.probe:
             return TrafficKind.PROBE
         if self.urls and (kind := SCHEMES[self.urls[0].scheme]) is not TrafficKind.HTTP:
@@ -205,12 +234,12 @@ class DrillOptions:
 
     @property
     def has_cookies(self) -> bool:
-        """Whether the sessions speak HTTP with a backend."""
+        """Whether the sessions speak HTTP with a backend, and so may have cookies."""
         return "cookie" in OPTIONS_OF_KINDS[self.kind]
 
     @property
     def has_pools(self) -> bool:
-        """Whether the traffic goes to the backends of a pool."""
+        """Whether the traffic goes to a pool, unlike that for a forward proxy or the Redis port."""
         return self.connect is None and SCHEMES[self.urls[0].scheme] is not TrafficKind.VALUES
 
     @property
@@ -225,41 +254,50 @@ class DrillOptions:
 
     @property
     def destination(self) -> str:
-        """The `HOST:PORT` of `--connect`; empty without it."""
+        """The `HOST:PORT` of `--connect`; empty if that is not given."""
         url = self.connect
         return "" if url is None else f"{in_brackets(url.raw_host.decode())}:{port_of(url)}"
 
     @property
     def site_host(self) -> str:
-        """The host name to send to `addresses`; empty: that of the URL."""
+        """The Host header for requests to `addresses`; empty if the URL's host is used."""
         return self.host or ("" if self.site is None else self.site.netloc.decode())
 
     @property
     def first_source(self) -> str:
-        """The first address of `--source`; empty without it."""
+        """The first local address of `--source`; empty if that is not given."""
         return next(iter(self.sources), "")
 
     @property
     def key_templates(self) -> list[str]:
-        """The parts of a request that a rule may take as its key, such as `doc-{session}`."""
+        """The parts of a request that a pool's sticky rule may use as the session key.
+
+        These are the parts that contain the placeholder, such as `doc-{session}`, and the path.
+        """
         target = self.websocket or self.socket_io or self.urls[0].raw_path.decode()
         target = target.replace(quote(SESSION), SESSION)
         values = [value for _, value in self.fields]
-        sent = "\n".join([target, *values, self.send.decode(errors="replace")])
-        parts = [*values, *re.split(r"[\n?&;=<>]", sent), *re.split(r"[^\w{}-]", sent)]
+        request_text = "\n".join([target, *values, self.send.decode(errors="replace")])
+        # The rule is not known here, so try several cuts: whole header values, the values in
+        # queries, cookies and XML, and single words.
+        candidates = [
+            *values,
+            *re.split(r"[\n?&;=<>]", request_text),
+            *re.split(r"[^\w{}-]", request_text),
+        ]
         path = self.socket_io_path or target.partition("?")[0]
-        return list(dict.fromkeys([*(part for part in parts if SESSION in part), path]))
+        return list(dict.fromkeys([*(part for part in candidates if SESSION in part), path]))
 
     def login(self, url: httpx.URL) -> tuple[str, str]:
-        """Return the user and the password for a node."""
+        """Return the user and the password to send to the node at `url`."""
         return url.username, self.password or url.password
 
     @property
     def round_s(self) -> float:
-        """The time that all sessions need to send one request each."""
+        """The time between two requests of a session, in which every session sends one."""
         return self.sessions / self.rate
 
     @property
     def settle_timeout_s(self) -> float:
-        """How long to wait for the nodes to agree or to recover."""
+        """How long to wait for the nodes to agree on a pin, or for sessions to recover."""
         return self.settle_s + self.timeout_s

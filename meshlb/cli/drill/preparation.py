@@ -1,6 +1,6 @@
-"""Completes the options of a drill from what the nodes report: their URLs, and the pools.
+"""Turns the flags of a drill into its options, and looks up the URLs and pools that they leave out.
 
-Changes nothing at the nodes, so that a mistake in the options is found before any fault.
+This changes nothing at the nodes, so that a mistake in the flags is found before any fault.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,91 +24,113 @@ from meshlb.cli.queries import ask_members, ask_pools, ask_routes
 from meshlb.testbed.judgement import Limits
 
 
-def check_commands(options: Mapping[str, Any]) -> None:
+def check_commands(flags: Mapping[str, Any]) -> None:
     """Raise `click.UsageError` unless `--fault` and `--repair` fit the scenario."""
-    scenario = options["scenario"]
-    fault = options["fault"]
-    repair = options["repair"]
+    scenario = flags["scenario"]
+    fault = flags["fault"]
+    repair = flags["repair"]
     if repair and not fault:
         raise click.UsageError("--repair undoes a fault: give --fault too")
     if fault and scenario != "watch":
         raise click.UsageError(f"the scenario {scenario!r} causes its own fault: leave out --fault")
 
 
-def blank_report(title: str, options: Mapping[str, Any]) -> Report:
+def blank_report(title: str, flags: Mapping[str, Any]) -> Report:
     """Return the report for a drill that ends before its sessions are open."""
     return not_begun(
-        scenario=scenario_name(options["scenario"], options["backend"], options["fault"]),
-        pool=options["pool"] or "",
+        scenario=scenario_name(flags["scenario"], flags["backend"], flags["fault"]),
+        pool=flags["pool"] or "",
         title=title,
         started_at=datetime.now(UTC).isoformat(timespec="milliseconds"),
-        limits=Limits(max_gap_s=options["max_gap_s"], max_errors=options["max_errors"]),
+        limits=Limits(max_gap_s=flags["max_gap_s"], max_errors=flags["max_errors"]),
     )
 
 
-def plan_for(clients: Sequence[AdminClient], given: Mapping[str, Any]) -> DrillOptions:
-    """Return the plan of a drill of the running cluster; `given` are the values of the flags.
+def plan_for(admin_clients: Sequence[AdminClient], flags: Mapping[str, Any]) -> DrillOptions:
+    """Return the options for a drill of the running cluster, given the values of its flags.
 
     Raises:
-        click.ClickException: the options do not fit together, or a node does not answer.
+        click.ClickException: the flags do not fit together, or a node does not answer.
     """
-    options = dict(given)
-    client = clients[0]
-    pool, urls, path, listener = map(options.pop, ("pool", "urls", "path", "listener"))
+    arguments = dict(flags)
+    client = admin_clients[0]
+    pool, urls, path, listener = map(arguments.pop, ("pool", "urls", "path", "listener"))
     if urls and listener:
         raise click.UsageError("--url and --listener both name the nodes: leave one out")
-    if not is_name(options["backend"]) and not options.get("backend_pool"):
-        pool, options["backend"] = the_backend(client, pool, options["backend"])
-    if options["connect"] is not None:
-        options["connect"] = _destination(options["connect"])
-    urls = with_path(parse_urls(urls) or listener_urls(clients, listener), path)
-    plan = _with_addresses(DrillOptions(urls=urls, **options))
-    plan = replace(plan, hosts=[*_hosts_of(plan)])
-    if plan.client_cert:
-        tls_for(plan)  # This refuses unusable files.
-    if path and not (plan.has_cookies or plan.probe):
-        raise click.UsageError(f"--path does not apply to {plan.kind}: leave it out")
-    if not plan.has_pools:
-        if pool or (plan.backend and not plan.backend_pool):
-            raise click.UsageError(f"these {plan.kind} have no pool: leave out --pool and BACKEND")
-        # A backend name in the response is better evidence than a pin, and passes a parent proxy.
-        is_named = plan.backend_pattern or plan.backend_header
-        has_pins = plan.connect is not None and not _is_address(plan.connect) and not is_named
-        return replace(plan, pools=[FORWARD] if has_pins else [])
-    pools = _pools_for(client, plan, pool)
-    if plan.backend and not plan.backend_pool:
-        pool = pools[0] if len(pools) == 1 else the_pool(client, pool, backend=plan.backend)
+    # BACKEND may also be an address, or POOL/NAME. For a drill file, it has already been resolved.
+    if not is_name(arguments["backend"]) and not arguments.get("backend_pool"):
+        pool, arguments["backend"] = the_backend(client, pool, arguments["backend"])
+    if arguments["connect"] is not None:
+        arguments["connect"] = _destination(arguments["connect"])
+
+    urls = with_path(parse_urls(urls) or listener_urls(admin_clients, listener), path)
+    options = _with_addresses(DrillOptions(urls=urls, **arguments))
+    options = replace(options, hosts=[*_hosts_of(options)])
+    if options.client_cert:
+        tls_for(options)  # Called only to refuse an unusable certificate or key now.
+    if path and not (options.has_cookies or options.probe):
+        raise click.UsageError(f"--path does not apply to {options.kind}: leave it out")
+
+    if not options.has_pools:  # The traffic is for a forward proxy or for the Redis port.
+        if pool or (options.backend and not options.backend_pool):
+            raise click.UsageError(
+                f"these {options.kind} have no pool: leave out --pool and BACKEND"
+            )
+        # A forward proxy pins each client to one address of a destination's name, in the
+        # pseudo-pool `FORWARD`. A backend's name in the response is better evidence than such a
+        # pin, and also works through a parent proxy.
+        response_names_backend = options.backend_pattern or options.backend_header
+        has_pins = (
+            options.connect is not None
+            and not _is_address(options.connect)
+            and not response_names_backend
+        )
+        return replace(options, pools=[FORWARD] if has_pins else [])
+
+    pools = _pools_for(client, options, pool)
+    if options.backend and not options.backend_pool:
+        pool = pools[0] if len(pools) == 1 else the_pool(client, pool, backend=options.backend)
         if pool not in pools:
-            raise CommandUsageError(f"{plan.backend} is not in the split {', '.join(pools)}")
-        plan = replace(plan, backend_pool=pool)
-    return replace(plan, pools=pools)
+            raise CommandUsageError(f"{options.backend} is not in the split {', '.join(pools)}")
+        options = replace(options, backend_pool=pool)
+    return replace(options, pools=pools)
 
 
-def _with_addresses(plan: DrillOptions) -> DrillOptions:
-    """Add the addresses of the model clients: those of the site's name, or else the URLs."""
-    url, *others = plan.urls
+def _with_addresses(options: DrillOptions) -> DrillOptions:
+    """Return the options with the addresses at which the realistic clients start.
+
+    If the only URL has a DNS name, these are its addresses; otherwise they are the URLs themselves.
+    The clients (see `clients`) measure how long real users of each address would wait.
+    """
+    url, *other_urls = options.urls
     # A probe resolves names in its own way, and few nodes listen at both addresses of localhost.
-    is_site = not (others or _is_address(url) or plan.probe or url.host == "localhost")
-    if not is_site:
-        return replace(plan, addresses=plan.urls)
-    addresses, unreachable = resolve(url, plan.first_source)
-    plan = replace(plan, unreachable=unreachable)
+    should_resolve = not (
+        other_urls or _is_address(url) or options.probe or url.host == "localhost"
+    )
+    if not should_resolve:
+        return replace(options, addresses=options.urls)
+
+    addresses, unreachable = resolve(url, options.first_source)
+    options = replace(options, unreachable=unreachable)
     if not addresses:
-        return replace(plan, addresses=plan.urls)
-    plan = replace(plan, site=url, addresses=addresses)
-    if plan.max_gap_for not in CLIENTS:
-        return plan
-    # The resolver may always put one address first, but stickiness must hold at all nodes.
-    return replace(plan, urls=addresses, host=plan.site_host)
+        return replace(options, addresses=options.urls)
+    options = replace(options, site=url, addresses=addresses)
+    if options.max_gap_for not in CLIENTS:  # `--max-gap` applies only to the sessions.
+        return options
+    # Send the sessions to each address too. The resolver may always put one address first, but
+    # stickiness must hold at all nodes.
+    return replace(options, urls=addresses, host=options.site_host)
 
 
-def _hosts_of(plan: DrillOptions) -> Iterator[str]:
-    for url in plan.addresses:
-        for resolved in resolve(url, plan.first_source).urls:
+def _hosts_of(options: DrillOptions) -> Iterator[str]:
+    """Yield the IP addresses behind `addresses`, whose URLs may still have names."""
+    for url in options.addresses:
+        for resolved in resolve(url, options.first_source).urls:
             yield resolved.host
 
 
 def _destination(text: str) -> httpx.URL:
+    """Parse the value of `--connect`; its scheme defaults to `tcp`."""
     with suppress(click.UsageError):
         (url,) = parse_urls([text if "://" in text else f"tcp://{text}"])
         if url.scheme in ("tcp", "tls") and url.raw_path == b"/":
@@ -116,40 +138,51 @@ def _destination(text: str) -> httpx.URL:
     raise click.UsageError(f"--connect {public(text)}: expected HOST:PORT or tls://HOST:PORT")
 
 
-def _pools_for(client: AdminClient, plan: DrillOptions, named: str | None) -> list[str]:
-    """Return the pool of the sessions, or all pools of their split.
+def _pools_for(client: AdminClient, options: DrillOptions, requested_pool: str | None) -> list[str]:
+    """Return the pool to which the sessions go, or all pools of their route's traffic split.
 
-    Raises `CommandUsageError` if the options fit several pools.
+    `requested_pool` is the value of `--pool`.
+
+    Raises:
+        CommandUsageError: the options fit several pools.
     """
-    known = [pool.name for pool in ask_pools(client)]
-    if named is not None and named not in known:
-        raise NodeRefusedError(f"there is no pool {named!r}; the node has: {', '.join(known)}")
-    if len(known) <= 1:
-        return [the_pool(client, named)]
-    url = site(plan.urls[0], plan.host, plan.websocket or plan.socket_io_path)
+    pool_names = [pool.name for pool in ask_pools(client)]
+    if requested_pool is not None and requested_pool not in pool_names:
+        raise NodeRefusedError(
+            f"there is no pool {requested_pool!r}; the node has: {', '.join(pool_names)}"
+        )
+    if len(pool_names) <= 1:
+        return [the_pool(client, requested_pool)]
+
+    url = site(options.urls[0], options.host, options.websocket or options.socket_io_path)
     try:
         routes = ask_routes(client, url)
     except NodeRefusedError:  # Releases up to 0.3.2 find routes only for HTTP.
-        return [the_pool(client, named)]
+        return [the_pool(client, requested_pool)]
     for route in routes:
-        versions = [each.name for each in route.split.pools] if route.split else []
-        if versions and named in (None, *versions):
-            return versions
+        split_pools = [split_pool.name for split_pool in route.split.pools] if route.split else []
+        if split_pools and requested_pool in (None, *split_pools):
+            return split_pools
+
     try:
-        return [named or the_pool_for(client, url)]
+        return [requested_pool or the_pool_for(client, url)]
     except CommandUsageError as error:
-        if not plan.backend or plan.backend_pool:
+        if not options.backend or options.backend_pool:
+            # The message quotes the URL, which may hold secrets.
             raise CommandUsageError(error.message.replace(url, public(url))) from None
-        return [the_pool(client, None, backend=plan.backend)]
+        # The URL does not determine a pool, but the scenario's backend may.
+        return [the_pool(client, None, backend=options.backend)]
 
 
-def untested_nodes(client: AdminClient, plan: DrillOptions) -> str:
-    """Return a warning if the sessions reach only some nodes; a host name may lead to all."""
-    if plan.site is not None or not all(map(_is_address, plan.urls)):
+def untested_nodes(client: AdminClient, options: DrillOptions) -> str:
+    """Return a warning if the sessions reach only some of the nodes; otherwise ""."""
+    # A host name may lead to all nodes.
+    if options.site is not None or not all(map(_is_address, options.urls)):
         return ""
-    live = sum(member.state in ("alive", "suspect") for member in ask_members(client))
-    return partial_trial(len(plan.urls), live)
+    live_members = sum(member.state in ("alive", "suspect") for member in ask_members(client))
+    return partial_trial(len(options.urls), live_members)
 
 
 def _is_address(url: httpx.URL) -> bool:
+    """Return whether a URL's host is an IP address rather than a name."""
     return url.host.replace(".", "").isdigit() or ":" in url.host

@@ -12,25 +12,31 @@ from meshlb.views import BackendView, MemberView, PoolView, StatusView
 
 
 def serves(backend: BackendView) -> bool:
-    """Return whether a backend would take the clients of another one."""
+    """Return whether a backend could take another one's clients: up, healthy and weighted."""
     return bool(backend.state == "up" and backend.weight) and not is_failing(with_facts(backend))
 
 
 def lost_redundancy(
     status: StatusView, members: Sequence[MemberView], pools: Iterable[PoolView]
 ) -> Iterator[str]:
-    """Describe each part that one more fault would stop, because its reserve is gone."""
+    """Describe each pool, and the cluster, if it has lost so much that one more fault stops it."""
     for pool in pools:
-        out = [
-            each.name
-            for each in pool.backends
-            if not (serves(each) or (each.standby and override_state(each) == "up"))
+        # A healthy standby, such as a database's replica, is reported as down. It still counts as a
+        # reserve, unless an operator has taken it out of service.
+        unavailable = [
+            backend.name
+            for backend in pool.backends
+            if not (serves(backend) or (backend.standby and override_state(backend) == "up"))
         ]
-        if out and len(pool.backends) - len(out) == 1:
-            yield f"pool {pool.name} is down to its last backend, without {', '.join(out)}"
-    live = {each.name for each in members if each.state in ("alive", "suspect")}
+        if unavailable and len(pool.backends) - len(unavailable) == 1:
+            yield f"pool {pool.name} is down to its last backend, without {', '.join(unavailable)}"
+
+    # Voters are the members that count towards the quorum. Witnesses vote, but serve no clients.
+    live = {member.name for member in members if member.state in ("alive", "suspect")}
     voters = set(status.voters)
-    gone = sorted({each.name for each in members if each.state == "dead"} | voters - live)
+    lost_members = sorted(
+        {member.name for member in members if member.state == "dead"} | (voters - live)
+    )
     has_no_spare_voter = voters - live and len(voters & live) <= majority_of(len(voters))
-    if has_no_spare_voter or (gone and len(live.difference(status.witnesses)) == 1):
-        yield f"the cluster cannot spare another node, without {', '.join(gone)}"
+    if has_no_spare_voter or (lost_members and len(live.difference(status.witnesses)) == 1):
+        yield f"the cluster cannot spare another node, without {', '.join(lost_members)}"

@@ -1,10 +1,10 @@
-"""What a drill has found, with its verdict, as JSON and as text. Pure.
+"""The report of a drill: its results and its verdict, as JSON fields and as text.
 
-How each session fared is judged in `meshlb.testbed.judgement`.
+`meshlb.testbed.judgement` checks the promises to each session, such as that it keeps its backend
+and does not wait too long. A violation is a promise that was broken for one session.
 
-`build` makes a `Report` with a check for each promise to the sessions. The `with_…` functions and
-`concluded` add further checks, and `lines` formats the result. A *violation* is a promise that was
-broken for one session. *Model clients* retry as real clients would; see `clients`.
+`build` makes a `Report` with a check for each promise. The `with_…` functions and `concluded` add
+further checks, and `lines` formats the result. This module does no I/O.
 """
 
 import math
@@ -53,23 +53,29 @@ CLIENTS: Final = {
     NEXT_ADDRESS: "a client that tries the next address if it cannot connect",
     SAME_ADDRESS: "a client that stays with its address",
 }
-"""The model clients, by their names in `--max-gap-for` and in the JSON."""
+"""The descriptions of the realistic clients, by their names in `--max-gap-for` and in the JSON.
+Unlike the drill's sessions, they retry as real clients do; see `clients`.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, order=True)
 class ClientWait:
-    """The longest wait of a model client, or of all requests at an address; worse is greater."""
+    """The longest wait of a realistic client, or the longest downtime of an address.
+
+    The fields are in such an order that a worse wait compares as greater.
+    """
 
     outlasted_fault: bool
-    """Whether it lasted until the repair or the drill's end, so that its true length is unknown."""
+    """Whether the wait lasted until the repair or the drill's end, which hides its length."""
     seconds: float
     address: str
 
     def __str__(self) -> str:
-        return f"{self.seconds:.1f} s{', as long as the fault lasted' * self.outlasted_fault}"
+        suffix = ", as long as the fault lasted" if self.outlasted_fault else ""
+        return f"{self.seconds:.1f} s{suffix}"
 
     def meets(self, max_gap_s: float) -> bool:
-        """Return whether the wait has ended within the limit, without the repair."""
+        """Return whether the wait has ended within `max_gap_s`, without needing the repair."""
         return self.seconds <= max_gap_s and not self.outlasted_fault
 
 
@@ -78,9 +84,12 @@ class DrillCheck:
     """One of the conditions that a drill must meet."""
 
     name: str
+    """A key of `CHECKS`."""
     passed: bool
     limit: str
+    """What the check expects, in words."""
     found: str
+    """What the drill has observed, in words."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,13 +97,16 @@ class CommandResult:
     """How the command of `--fault` or `--repair` has ended."""
 
     role: str
+    """Which command it is: "fault" or "repair"."""
     program: str
     """The program's name, or "". Arguments and output are omitted, as they may hold secrets."""
     at_s: float
+    """When the command began, in seconds since the drill started."""
     seconds: float
     exit_code: int | None
-    """None if the drill had to stop it."""
+    """The exit status, negative for a signal; None if the drill had to stop the command."""
     outcome: str
+    """How the command has ended, in words, such as "exited with 0"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +136,7 @@ class DrillLoad:
     urls: Sequence[str] = ()
     """The URLs without their logins and queries."""
     kind: str = ""
+    """The value of the `TrafficKind`, such as "HTTP requests"."""
     destination: str = ""
     """The host and port that the sessions asked a forward proxy for."""
     websocket: bool = False
@@ -138,28 +151,30 @@ class Report:
     scenario: str
     pool: str
     nodes: int
-    """The number of addresses that the sessions came through."""
+    """The number of URLs, normally one for each node, to which the sessions sent requests."""
     seconds: float
     sessions: int
     affected: int
-    """Sessions with a failed request or a change of backend."""
+    """The number of sessions with a failed request, a change of backend, or lost data."""
     returned: int
-    """Affected sessions that are back with their backend."""
+    """The number of affected sessions that are served by their first backend."""
     rehomed: int
-    """Affected sessions that are with another backend."""
+    """The number of affected sessions that are served by another backend."""
     unserved: int
-    """Affected sessions whose last request has failed."""
+    """The number of affected sessions whose last request has failed."""
     unchecked: int
-    """Sessions that were served in the end while no node could be asked for their pin."""
+    """The number of sessions that were served in the end, but whose backend is unknown because no
+    node could be asked.
+    """
     served_again_s: Mapping[str, float]
-    """`p50`, `p99` and `max` of all interruptions; empty where there was none."""
+    """The `p50`, `p99` and `max` of the sessions' interruptions; empty if there were none."""
     requests: int
     errors: Mapping[str, int]
     """How often a request has failed, by node and reason."""
     violations: Sequence[Violation]
-    """At most one per session."""
+    """The most important broken promise of each session that has one."""
     addresses_silent_s: Mapping[str, float] = field(default_factory=dict)
-    """How long each floating address of the lost machine did not answer."""
+    """How long each floating address of the lost machine was down, in the scenario `machine`."""
     passed: bool = False
     """Whether all checks have passed, so that the exit code is 0."""
     checks: Sequence[DrillCheck] = ()
@@ -171,34 +186,38 @@ class Report:
     """The version of the command; the nodes' versions are in `cluster`."""
     limits: Limits = field(default_factory=Limits)
     moved: int = 0
-    """Sessions that are with another backend, whether it serves them or not."""
+    """The number of sessions that are at another backend, whether it serves them or not."""
     worse_responses: int = 0
+    """The number of responses that were server errors, or worse than the session's earlier ones."""
     longest_wait_s: float = 0.0
     load: DrillLoad = field(default_factory=DrillLoad)
     cluster: DrilledCluster = field(default_factory=DrilledCluster)
     commands: Sequence[CommandResult] = ()
     timeline: Timeline = field(default_factory=Timeline)
     keeps: str = "backend"
-    """The promise under test: "backend" (stickiness), "values" (Redis data), or "" for neither."""
+    """What sessions must keep: "backend" (stickiness), "values" (Redis data), or "" (nothing)."""
     client_waits: Mapping[str, ClientWait] = field(default_factory=dict)
     """The worst wait for each of `CLIENTS`."""
     dead_addresses: Sequence[ClientWait] = ()
+    """The downtime of each address that stayed dead for too long."""
 
     @property
     def client_summary(self) -> list[str]:
-        """What the model clients have met, as clauses for a headline."""
+        """The waits of the realistic clients and the dead addresses, as clauses for a headline."""
         waits = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in self.client_waits.items()]
-        return waits + [f"the address {each.address} stayed dead" for each in self.dead_addresses]
+        return waits + [
+            f"the address {downtime.address} stayed dead" for downtime in self.dead_addresses
+        ]
 
     @property
     def subject(self) -> str:
         """The scenario and its target, such as "drain web1, pool app"."""
-        target = f"pool {self.pool}" if self.pool else self.load.destination or self.load.kind
+        target = f"pool {self.pool}" if self.pool else (self.load.destination or self.load.kind)
         return f"{self.scenario}, {target}" if target else self.scenario
 
     @property
     def heading(self) -> str:
-        """What the drill was, in a few words."""
+        """The title that the operator has given, or else `subject`."""
         return self.title or self.subject
 
 
@@ -218,19 +237,20 @@ class InstallationReport:
     @property
     def verdict(self) -> str:
         """The verdict as a sentence."""
-        return f"{sum(each.passed for each in self.drills)} of {len(self.drills)} drills passed"
+        return f"{sum(drill.passed for drill in self.drills)} of {len(self.drills)} drills passed"
 
 
 def scenario_name(scenario: str, backend: str, fault: str) -> str:
-    """Return the `scenario` of a report, from the command line."""
+    """Return the `scenario` of a report, such as "drain web1"; `fault` is the flag `--fault`."""
     if fault:
         return "fault"
+    # The argument of `machine` is a file rather than a backend.
     return scenario if scenario == "machine" else f"{scenario} {backend}".rstrip()
 
 
-def not_begun(**facts: Any) -> Report:
-    """Return the report of a drill without sessions; `facts` are its scenario and the like."""
-    return build([], Outages(), nodes=0, seconds=0.0, requests=0, errors={}, **facts)
+def not_begun(**report_fields: Any) -> Report:
+    """Return the report of a drill without sessions, with the given fields of `Report`."""
+    return build([], Outages(), nodes=0, seconds=0.0, requests=0, errors={}, **report_fields)
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
@@ -239,20 +259,30 @@ def percentile(values: Sequence[float], percent: float) -> float:
 
 
 def build(
-    records: Sequence[SessionRecord], outages: Outages, limits: Limits, **facts: Any
+    records: Sequence[SessionRecord], outages: Outages, limits: Limits, **report_fields: Any
 ) -> Report:
-    """Return the report on all sessions; `facts` are further fields of `Report`."""
+    """Return the report on all sessions, with a check for each promise to them.
+
+    `outages` has the periods in which backends were out of service, which excuse a session's move.
+    `report_fields` are further fields of `Report`.
+    """
     affected = [record for record in records if record.affected]
     unserved = sum(record.failing for record in affected)
     rehomed = sum(record.rehomed and not record.failing for record in affected)
-    waits_s = [wait_s for record in records for wait_s in record.interruptions_s]
-    worse = sum(record.worse for record in records)
-    broken = [
+    interruptions_s = [wait_s for record in records for wait_s in record.interruptions_s]
+    worse_responses = sum(record.worse for record in records)
+
+    # For each session, its broken promises with their descriptions, the most important first.
+    broken_per_session = [
         broken_promises(
-            record, outages, max_gap_s=limits.max_gap_s, tolerates_errors=worse <= limits.max_errors
+            record,
+            outages,
+            max_gap_s=limits.max_gap_s,
+            tolerates_errors=worse_responses <= limits.max_errors,
         )
         for record in records
     ]
+
     report = Report(
         sessions=len(records),
         affected=len(affected),
@@ -261,25 +291,31 @@ def build(
         unserved=unserved,
         unchecked=sum(not record.checked for record in records),
         served_again_s={
-            "p50": round(percentile(waits_s, 50), 3),
-            "p99": round(percentile(waits_s, 99), 3),
-            "max": round(max(waits_s), 3),
+            "p50": round(percentile(interruptions_s, 50), 3),
+            "p99": round(percentile(interruptions_s, 99), 3),
+            "max": round(max(interruptions_s), 3),
         }
-        if waits_s
+        if interruptions_s
         else {},
         violations=[
             Violation(number, next(iter(promises.values())))
-            for number, promises in enumerate(broken, start=1)
+            for number, promises in enumerate(broken_per_session, start=1)
             if promises
         ],
         limits=limits,
         moved=sum(record.rehomed for record in records),
-        worse_responses=worse,
+        worse_responses=worse_responses,
         longest_wait_s=round(max((record.longest_wait_s for record in records), default=0.0), 3),
-        **facts,
+        **report_fields,
     )
+
+    # Leave out the check of stickiness if the sessions have nothing to keep.
     checks = [
-        _check(report, promise, [each[promise] for each in broken if promise in each])
+        _check(
+            report,
+            promise,
+            [promises[promise] for promises in broken_per_session if promise in promises],
+        )
         for promise in Promise
         if report.keeps or promise is not Promise.BACKEND
     ]
@@ -287,21 +323,25 @@ def build(
 
 
 def _check(report: Report, promise: Promise, violations: Sequence[str]) -> DrillCheck:
-    """Return the check of one promise; `violations` has a text for each affected session."""
-    some = f"{len(violations):,} of {report.sessions:,} sessions"
+    """Return the check of one promise.
+
+    `violations` has a description for each session for which the promise was broken.
+    """
+    n_of_all = f"{len(violations):,} of {report.sessions:,} sessions"
     match promise:
+        # At the Redis port, the same promise means that no value is lost.
         case Promise.BACKEND if report.keeps == "values":
-            found = f"{some} lost a value ({violations[0]})" if violations else "none was lost"
+            found = f"{n_of_all} lost a value ({violations[0]})" if violations else "none was lost"
             return DrillCheck(name="values", passed=not violations, limit="none lost", found=found)
         case Promise.BACKEND if violations:
             limit = "no move without cause"
-            found = f"{some} lost their backend ({violations[0]})"
+            found = f"{n_of_all} lost their backend ({violations[0]})"
         case Promise.BACKEND:
             limit = "no move without cause"
             found = f"{report.moved:,} moved with cause" if report.moved else "all kept it"
         case Promise.SERVED:
             limit = "all sessions"
-            found = f"{some} were not served again" if violations else "all were"
+            found = f"{n_of_all} were not served again" if violations else "all were"
         case Promise.RESPONSES:
             limit = f"at most {report.limits.max_errors:,}"
             found = (
@@ -311,36 +351,44 @@ def _check(report: Report, promise: Promise, violations: Sequence[str]) -> Drill
         case Promise.WAIT:
             limit = f"at most {report.limits.max_gap_s:g} s"
             found = f"the longest wait was {report.longest_wait_s:.2f} s"
-            found += f"; {some} waited too long" if violations else ""
+            found += f"; {n_of_all} waited too long" if violations else ""
     return DrillCheck(name=promise.name.lower(), passed=not violations, limit=limit, found=found)
 
 
-def _with_checks(report: Report, *more: DrillCheck) -> Report:
-    checks = [*report.checks, *more]
+def _with_checks(report: Report, *new_checks: DrillCheck) -> Report:
+    """Return the report with further checks, and with its verdict updated."""
+    checks = [*report.checks, *new_checks]
     return replace(report, checks=checks, passed=all(check.passed for check in checks))
 
 
-def with_clients(report: Report, waits: Mapping[str, ClientWait], checked: str) -> Report:
-    """Add the waits of the model clients, and a check if `checked` names one of them."""
-    report, limit_s = replace(report, client_waits=waits), report.limits.max_gap_s
-    if checked not in waits:
+def with_clients(report: Report, waits: Mapping[str, ClientWait], checked_kind: str) -> Report:
+    """Add the waits of the realistic clients, by their kind.
+
+    Also add a check if `checked_kind`, the value of `--max-gap-for`, names one of those kinds.
+    """
+    limit_s = report.limits.max_gap_s
+    report = replace(report, client_waits=waits)
+    if checked_kind not in waits:
         return report
     check = DrillCheck(
         name="client_wait",
-        passed=waits[checked].meets(limit_s),
+        passed=waits[checked_kind].meets(limit_s),
         limit=f"at most {limit_s:g} s, before the repair",
-        found=f"{CLIENTS[checked]} waited {waits[checked]}",
+        found=f"{CLIENTS[checked_kind]} waited {waits[checked_kind]}",
     )
     return _with_checks(report, check)
 
 
-def with_rooms(report: Report, splits: Sequence[str]) -> Report:
-    """Add the check of the rooms; `splits` has the `DrilledRoom.split` of each."""
-    split = list(filter(None, splits))
-    found = f"{len(split):,} of {len(splits):,} rooms ended up at several backends"
-    found += f" ({split[0]})" if split else ""
+def with_rooms(report: Report, backends_per_room: Sequence[str]) -> Report:
+    """Add the check that the sessions of each room (those with one key) are at one backend.
+
+    `backends_per_room` has an item for each room: two backends that it is split between, or "".
+    """
+    split_rooms = list(filter(None, backends_per_room))
+    found = f"{len(split_rooms):,} of {len(backends_per_room):,} rooms ended up at several backends"
+    found += f" ({split_rooms[0]})" if split_rooms else ""
     return _with_checks(
-        report, DrillCheck(name="rooms", passed=not split, limit="no split room", found=found)
+        report, DrillCheck(name="rooms", passed=not split_rooms, limit="no split room", found=found)
     )
 
 
@@ -365,27 +413,37 @@ def concluded(report: Report, problem: str) -> Report:
 
 
 def grouped(events: Sequence[DrillEvent]) -> list[tuple[DrillEvent, list[str]]]:
-    """Return each event once, at its first report, with all nodes that have reported it."""
+    """Return each event once, at its first report, with the names of all who have reported it."""
     groups: list[tuple[DrillEvent, list[str]]] = []
-    latest: dict[tuple[str, str, str], list[str]] = {}
+    reporters: dict[tuple[str, str, str], list[str]] = {}
+    """For each kind, name and state of an event, the reporters of its latest occurrence."""
     for event in events:
         seen_by = event.seen_by or "the drill"
-        same = (event.kind, event.name, event.state)
-        if same not in latest or seen_by in latest[same]:
-            latest[same] = []
-            groups.append((event, latest[same]))
-        latest[same].append(seen_by)
+        event_key = (event.kind, event.name, event.state)
+        # If a node reports the same event again, it has happened again, so begin a new group.
+        if event_key not in reporters or seen_by in reporters[event_key]:
+            reporters[event_key] = []
+            groups.append((event, reporters[event_key]))
+        reporters[event_key].append(seen_by)
     return groups
 
 
 def course(report: Report) -> list[tuple[float, str, str]]:
-    """Return the drill's own steps and the nodes' events in order: when, what, and who saw it."""
+    """Return the drill's own steps and the nodes' events, sorted by time.
+
+    Each item has the seconds since the start, a description, and who has reported it (empty for a
+    step).
+    """
     timeline = report.timeline
-    steps = [(event.at_s, event.text, ", ".join(by)) for event, by in grouped(timeline.events)]
+    steps = [
+        (event.at_s, event.text, ", ".join(reporters))
+        for event, reporters in grouped(timeline.events)
+    ]
     for command in report.commands:
         program = f" ({command.program})" if command.program else ""
-        ending = f"{command.outcome} after {command.seconds:.2f} s"
-        steps.append((command.at_s, f"the {command.role} command{program} {ending}", ""))
+        outcome = f"{command.outcome} after {command.seconds:.2f} s"
+        steps.append((command.at_s, f"the {command.role} command{program} {outcome}", ""))
+    # Without commands, the drill has caused the fault itself, for example by a drain.
     if not report.commands and timeline.fault_from_s is not None:
         steps.append((timeline.fault_from_s, f"the drill began its fault: {report.scenario}", ""))
         steps.append((timeline.fault_until_s or 0.0, "the drill began to undo its fault", ""))
@@ -395,9 +453,11 @@ def course(report: Report) -> list[tuple[float, str, str]]:
 def lines(report: Report, *, untested: str = "") -> list[str]:
     """Return the report as lines of text; the last ones are the verdict.
 
-    `untested` is the result of `partial_trial`, which qualifies a good verdict.
+    `untested` is the warning that the drill has reached only some nodes, if any. It is shown as
+    part of a good verdict, and not among the other warnings.
     """
-    failed = sum(report.errors.values())
+    failed_requests = sum(report.errors.values())
+    # Each row has a label, a count and a remark.
     rows = [
         ("sessions", report.sessions, ""),
         ("affected", report.affected, "a request has failed, or the backend has changed"),
@@ -412,49 +472,72 @@ def lines(report: Report, *, untested: str = "") -> list[str]:
             ("  reassigned", report.rehomed, "with another backend now"),
             ("  not served", report.unserved, "the last request has failed"),
         ]
-    rows.append(("requests", report.requests, f"{failed:,} failed" if failed else "none failed"))
-    most = sorted(report.errors.items(), key=lambda error: -error[1])[:SHOWN_MAX]
-    rows += [("", count, what) for what, count in most]
-    told = [f"{name:<12}{count:>8,}   {what}".rstrip() for name, count, what in rows]
+    rows.append(
+        (
+            "requests",
+            report.requests,
+            f"{failed_requests:,} failed" if failed_requests else "none failed",
+        )
+    )
+    top_errors = sorted(report.errors.items(), key=lambda error: -error[1])[:SHOWN_MAX]
+    rows += [("", count, remark) for remark, count in top_errors]
+
+    table = [f"{name:<12}{count:>8,}   {remark}".rstrip() for name, count, remark in rows]
     if report.served_again_s:
         waits = [f"{name} {wait_s:.2f} s" for name, wait_s in report.served_again_s.items()]
-        told.append(f"{'served again after':<23}{', '.join(waits)}")
+        table.append(f"{'served again after':<23}{', '.join(waits)}")
     limit_s = report.limits.max_gap_s
-    told.append(f"{'longest wait':<23}{report.longest_wait_s:.2f} s, limit {limit_s:g} s")
-    told += [
+    table.append(f"{'longest wait':<23}{report.longest_wait_s:.2f} s, limit {limit_s:g} s")
+    table += [
         f"{address} answered again after {silent_s:.1f} s, at another node"
         for address, silent_s in report.addresses_silent_s.items()
     ]
-    through = f"{report.nodes} node{'' if report.nodes == 1 else 's'}"
-    title = f"{report.subject}: {report.seconds:.0f} s through {through}"
+
+    node_count = f"{report.nodes} node{'' if report.nodes == 1 else 's'}"
+    title = f"{report.subject}: {report.seconds:.0f} s through {node_count}"
     warnings = [f"warning: {warning}" for warning in report.warnings if warning != untested]
-    waited = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in report.client_waits.items()]
-    return [title, "", *told, "", *_course(report), *waited, *warnings, *_verdict(report, untested)]
+    client_lines = [f"{CLIENTS[kind]} waited {wait}" for kind, wait in report.client_waits.items()]
+    return [
+        title,
+        "",
+        *table,
+        "",
+        *_course(report),
+        *client_lines,
+        *warnings,
+        *_verdict(report, untested),
+    ]
 
 
 def result_of(report: Report) -> str:
     """Return why a drill has failed, or what it has shown, in one line."""
-    failed = [check.found for check in report.checks if not check.passed]
-    found = failed or [KEPT[report.keeps], f"the longest wait was {report.longest_wait_s:.2f} s"]
-    return "; ".join(dict.fromkeys([*found, *report.client_summary]))
+    failures = [check.found for check in report.checks if not check.passed]
+    clauses = failures or [
+        KEPT[report.keeps],
+        f"the longest wait was {report.longest_wait_s:.2f} s",
+    ]
+    return "; ".join(dict.fromkeys([*clauses, *report.client_summary]))
 
 
 def installation_lines(report: InstallationReport) -> list[str]:
     """Return the report of a drill file as lines of text; the last one is the verdict."""
-    told = [report.title, ""]
-    for each in report.drills:
-        told.append(f"{'passed' if each.passed else 'FAILED'}  {each.heading}: {result_of(each)}")
-        told += [f"        warning: {warning}" for warning in each.warnings]
+    output = [report.title, ""]
+    for drill in report.drills:
+        output.append(
+            f"{'passed' if drill.passed else 'FAILED'}  {drill.heading}: {result_of(drill)}"
+        )
+        output += [f"        warning: {warning}" for warning in drill.warnings]
     warnings = [f"warning: {warning}" for warning in report.warnings]
-    return [*told, "", *warnings, f"{'PASSED' if report.passed else 'FAILED'}: {report.verdict}"]
+    return [*output, "", *warnings, f"{'PASSED' if report.passed else 'FAILED'}: {report.verdict}"]
 
 
 def _course(report: Report) -> list[str]:
+    """Return the first steps and events of the drill as lines of text."""
     steps = course(report)
-    told = [f"{at_s:6.1f} s  {what}" for at_s, what, _ in steps[:SHOWN_MAX]]
+    output = [f"{at_s:6.1f} s  {description}" for at_s, description, _ in steps[:SHOWN_MAX]]
     if len(steps) > SHOWN_MAX:
-        told.append(f"{'':10}and {len(steps) - SHOWN_MAX:,} more events")
-    return [*told, ""] if told else []
+        output.append(f"{'':10}and {len(steps) - SHOWN_MAX:,} more events")
+    return [*output, ""] if output else []
 
 
 def partial_trial(tried: int, members: int) -> str:
@@ -468,33 +551,40 @@ def partial_trial(tried: int, members: int) -> str:
     )
 
 
-def _verdict(report: Report, untested: str) -> list[str]:
+def _verdict(report: Report, coverage_warning: str) -> list[str]:
+    """Return the verdict as lines of text, with the failed checks and the first violations."""
     violations = report.violations
-    if report.passed and untested:
-        return [f"no violations, but {untested}"]
+    if report.passed and coverage_warning:
+        return [f"no violations, but {coverage_warning}"]
     if report.passed:
-        dead = ", ".join(each.address for each in report.dead_addresses)
-        return [f"no violations: {KEPT[report.keeps]}{dead and f', but {dead} stayed dead'}"]
-    failed = [
+        dead_addresses = ", ".join(downtime.address for downtime in report.dead_addresses)
+        caveat = f", but {dead_addresses} stayed dead" if dead_addresses else ""
+        return [f"no violations: {KEPT[report.keeps]}{caveat}"]
+    failure_lines = [
         f"FAILED  {CHECKS[check.name]}: {check.found}"
         for check in report.checks
         if not check.passed
     ]
     if not violations:
-        return failed
-    more = len(violations) - SHOWN_MAX
+        return failure_lines
+    not_shown = len(violations) - SHOWN_MAX
     return [
-        *failed,
+        *failure_lines,
         f"{len(violations):,} VIOLATION{'' if len(violations) == 1 else 'S'}",
-        *(f"  session {found.session}: {found.what}" for found in violations[:SHOWN_MAX]),
-        *([f"  and {more:,} more"] if more > 0 else []),
+        *(
+            f"  session {violation.session}: {violation.what}"
+            for violation in violations[:SHOWN_MAX]
+        ),
+        *([f"  and {not_shown:,} more"] if not_shown > 0 else []),
     ]
 
 
 def progress(*reports: Report) -> str:
     """Return a line of progress for a running drill, with all its kinds of traffic."""
     failed = sum(sum(report.errors.values()) for report in reports)
-    counts = [(each.sessions, each.affected, each.unserved, each.requests) for each in reports]
+    counts = [
+        (report.sessions, report.affected, report.unserved, report.requests) for report in reports
+    ]
     sessions, affected, unserved, requests = map(sum, zip(*counts, strict=True))
     return (
         f"{reports[0].scenario}, {reports[0].seconds:.0f} s: {sessions} sessions,"

@@ -1,7 +1,8 @@
-"""Decides whether the sessions that share a key have ended up at one backend. Pure.
+"""Decides whether the sessions of a room have ended up at one backend.
 
-A room may move, and its clients learn that one after the other. So it is *split* only if two of
-them were at their latest, different backends at the same time.
+A room is a group of clients that share a session key, such as the editors of one document. It may
+move to another backend, and its clients then follow one after the other. So a room counts as split
+only if the latest backends of two clients differ, and both were there at the same time.
 """
 
 from collections.abc import Hashable
@@ -10,9 +11,13 @@ from typing import NamedTuple
 
 
 class _Stay(NamedTuple):
+    """The period for which a client is known to have been at its latest backend."""
+
     backend: str
     since: float
+    """When the first response from that backend arrived."""
     until: float
+    """When the client sent the latest request that this backend has answered."""
 
 
 class DrilledRoom:
@@ -24,10 +29,14 @@ class DrilledRoom:
         self._stays: dict[Hashable, _Stay] = {}
 
     def seen(self, client: Hashable, backend: str, sent_at: float, now: float) -> bool:
-        """Record a client's backend, or "" if unknown; return whether it had that one before."""
-        former = self._stays.pop(client, None)
-        if former is not None and former.backend == backend:
-            self._stays[client] = former._replace(until=sent_at)
+        """Record that `backend` has answered a request that the client sent at `sent_at`.
+
+        Return whether the client's previous response came from the same backend. An empty `backend`
+        means that it is unknown; the client's earlier backend is then forgotten.
+        """
+        previous = self._stays.pop(client, None)
+        if previous is not None and previous.backend == backend:
+            self._stays[client] = previous._replace(until=sent_at)
             return True
         if backend:
             self._stays[client] = _Stay(backend, now, sent_at)
@@ -39,8 +48,13 @@ class DrilledRoom:
 
     @property
     def split(self) -> str:
-        """Two backends that the room is at, in words; empty if its clients are together."""
-        for one, other in combinations(sorted(self._stays.values()), 2):
-            if one.backend != other.backend and one.since < other.until and other.since < one.until:
-                return f"{one.backend} and {other.backend}"
+        """The names of two backends that the room is split between; empty if it is not split."""
+        for first, second in combinations(sorted(self._stays.values()), 2):
+            # Different backends, in periods that overlap.
+            if (
+                first.backend != second.backend
+                and first.since < second.until
+                and second.since < first.until
+            ):
+                return f"{first.backend} and {second.backend}"
         return ""

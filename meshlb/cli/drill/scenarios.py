@@ -1,4 +1,4 @@
-"""Runs the sessions of a drill while its scenario happens to them.
+"""Runs one scenario of a drill from start to end, under simulated traffic.
 
 A drill opens its sessions, causes the fault (such as draining a backend), undoes it, and waits for
 the sessions to recover. All kinds of traffic meet the same fault, and each gets its own report.
@@ -36,18 +36,21 @@ class DrillOutcome:
     """How one scenario has ended."""
 
     reports: Sequence[Report]
-    """One for each kind of traffic; none if the drill ended before all sessions were open."""
+    """A report for each kind of traffic; empty if the drill ended before its sessions were open."""
     problem: str
     """What the drill failed to do or to undo; empty if nothing failed."""
     obstacle: str = ""
-    """Why no other fault may follow; empty if one may."""
+    """Why a drill file must not go on to its next fault; empty if it may."""
 
 
-def conduct(plans: Sequence[DrillOptions], clients: Sequence[AdminClient]) -> DrillOutcome:
-    """Run a drill; the `plans` differ in their traffic, and have the same scenario."""
+def conduct(
+    traffic_options: Sequence[DrillOptions], admin_clients: Sequence[AdminClient]
+) -> DrillOutcome:
+    """Run one scenario; `traffic_options` has the options of each kind of traffic."""
 
+    # `Drill` reads trio's clock, so it has to be created inside `trio.run`.
     async def run() -> DrillOutcome:
-        return await Drill(plans, clients).run()
+        return await Drill(traffic_options, admin_clients).run()
 
     return trio.run(run)
 
@@ -70,62 +73,83 @@ class Drill:
 
     Attributes:
         problem: what the drill failed to do or to undo; empty if nothing failed.
-        recorder: collects the timeline of the fault, and passes it on to those of the traffic.
+        recorder: records when the fault begins and ends, and passes that on to the timeline of each
+            kind of traffic.
     """
 
     def __init__(
         self,
-        plans: Sequence[DrillOptions],
+        traffic_options: Sequence[DrillOptions],
         clients: Sequence[AdminClient],
         *,
         disruption: Callable[[], Awaitable[None]] = trio.sleep_forever,
     ) -> None:
-        """Prepare the drill; `disruption` runs meanwhile, and the scenario ends when it returns."""
+        """Prepare the drill; `traffic_options` has the options of each kind of traffic.
+
+        `disruption` is the scenario if the options have neither `--fault` nor a backend. The
+        scenario ends when it returns; by default the drill only watches.
+        """
         self.problem = ""
-        self._plan = plan = max(plans, key=lambda each: each.round_s)
+        # The scenario is the same in all options. Take those whose sessions send least often, so
+        # that a pause of one request interval is long enough for every kind of traffic.
+        self._plan = options = max(traffic_options, key=lambda traffic: traffic.round_s)
         self._disruption = disruption
         self._started_at = datetime.now(UTC).isoformat(timespec="milliseconds")
         self.recorder = TimelineRecorder(trio.current_time())
-        pools = [plan.backend_pool] if plan.backend else []
+        pools = [options.backend_pool] if options.backend else []
         self._nodes = DrillNodes(clients, pools, Outages(), self.recorder)
-        self._groups = [SessionGroup(each, self._nodes.branch(each.pools)) for each in plans]
+        self._groups = [
+            SessionGroup(traffic, self._nodes.branch(traffic.pools)) for traffic in traffic_options
+        ]
         self._fault = CommandedFault(
-            plan.fault, plan.repair, self.recorder, timeout_s=plan.command_timeout_s
+            options.fault, options.repair, self.recorder, timeout_s=options.command_timeout_s
         )
         self._warnings: list[str] = []
         self._override = None
-        if plan.backend:
-            self._override = Override(self._nodes, plan.backend, STATES[plan.scenario])
+        if options.backend:
+            self._override = Override(self._nodes, options.backend, STATES[options.scenario])
         self._was_stopped = False
+        """Whether a signal has stopped the drill."""
         self._began_at: float | None = None
+        """When all sessions were open, and the scenario began."""
         self._ended_at: float | None = None
+        """When the scenario ended."""
         self._phase = trio.CancelScope()
         """The scope that a signal cancels: first the scenario, then the wait for recovery."""
 
     async def run(self) -> DrillOutcome:
-        """Run the drill."""
+        """Open the sessions, run the scenario, and wait until the verdict is final."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._obey_signals)
             nursery.start_soon(self._nodes.run)
-            nursery.start_soon(draw, lambda: [each.report(self._seconds) for each in self._groups])
+            nursery.start_soon(
+                draw, lambda: [group.report(self._seconds) for group in self._groups]
+            )
+
             with self._phase:
                 try:
                     await self._open_sessions(nursery)
                     await self._run_scenario()
                 except NodeRefusedError as error:
                     self.problem = self.problem or error.format_message()
+
             self._ended_at = ended_at = trio.current_time()
             for group in self._groups:
                 group.end()
             reports = []
             if self._began_at is not None:
+                # A signal may have cancelled the old scope; it takes a second one to cut this wait
+                # short.
                 self._phase = trio.CancelScope()
                 settle_timeout_s = max(group.plan.settle_timeout_s for group in self._groups)
                 with self._phase, trio.move_on_after(settle_timeout_s):
-                    await until(lambda: all(each.is_settled(ended_at) for each in self._groups))
+                    await until(lambda: all(group.is_settled(ended_at) for group in self._groups))
                 reports = [self._final_report(group) for group in self._groups]
             nursery.cancel_scope.cancel()
-        if (unchecked := sum(report.unchecked for report in reports)) and not self.problem:
+
+        # These sessions were served in the end, but no node could be asked for their backend.
+        unchecked = sum(report.unchecked for report in reports)
+        if unchecked and not self.problem:
             self.problem = (
                 f"the final backend of {unchecked} sessions is unknown, because no admin API"
                 " could be reached; give --admin for more than one node"
@@ -133,6 +157,7 @@ class Drill:
         return DrillOutcome(reports, self.problem, self._obstacle())
 
     def _obstacle(self) -> str:
+        """Return why no further fault may follow this one; "" if one may."""
         if self._was_stopped:
             return "the drill was stopped"
         if self.problem:
@@ -140,28 +165,37 @@ class Drill:
         return self._unrecovered() if self._plan.fault else ""
 
     def _unrecovered(self) -> str:
-        found = dict.fromkeys(
-            each for group in self._groups for each in group.recorder.unrecovered()
+        """Describe the nodes and backends that have not recovered from the fault; "" if none."""
+        descriptions = dict.fromkeys(
+            description for group in self._groups for description in group.recorder.unrecovered()
         )
-        return f"the cluster has not recovered yet: {', '.join(found)}" if found else ""
+        return (
+            f"the cluster has not recovered yet: {', '.join(descriptions)}" if descriptions else ""
+        )
 
     @property
     def _seconds(self) -> float:
+        """How long the scenario has run; 0 before it has begun."""
         now = trio.current_time() if self._ended_at is None else self._ended_at
         return 0.0 if self._began_at is None else round(now - self._began_at, 1)
 
     def _final_report(self, group: SessionGroup) -> Report:
-        found = group.final_report(self._seconds)
+        report = group.final_report(self._seconds)
         commands = self._fault.results
-        warnings = [*self._warnings, *found.warnings]
+        warnings = [*self._warnings, *report.warnings]
         if self._plan.fault and (unrecovered := self._unrecovered()):
             warnings.append(unrecovered)
-        found = replace(found, warnings=warnings, started_at=self._started_at, commands=commands)
+        report = replace(report, warnings=warnings, started_at=self._started_at, commands=commands)
+        # Check for an effect only if the operator's fault command has run, and succeeded.
         if not commands or commands[0].exit_code != 0:
-            return found
+            return report
         # A fault may hit only one pool, so an effect on any kind of traffic is enough.
-        others = (each.named(sign) for each in self._groups if (sign := each.recorder.effect()))
-        return with_effect(found, group.recorder.effect() or next(others, ""))
+        effects_elsewhere = (
+            other_group.named(effect)
+            for other_group in self._groups
+            if (effect := other_group.recorder.effect())
+        )
+        return with_effect(report, group.recorder.effect() or next(effects_elsewhere, ""))
 
     async def _obey_signals(self, task_status: trio.TaskStatus[None]) -> None:
         signals = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -183,6 +217,7 @@ class Drill:
             await group.try_nodes()
         for group in self._groups:
             group.start(nursery)
+        # The realistic clients start last, when the sessions of their traffic are open.
         for group in self._groups:
             await group.wait_until_open()
             group.clients.start(nursery)
@@ -192,6 +227,8 @@ class Drill:
         if self._plan.fault:
             await self._run_commands()
             return
+
+        # Changes are found by comparing polls, so each node must be polled once before the fault.
         await until(lambda: self._nodes.were_polled)
         with trio.move_on_after(self._plan.seconds):
             if self._override is None:
@@ -203,36 +240,41 @@ class Drill:
             finally:
                 self.recorder.end_fault(trio.current_time())
                 self.problem = self._override.problem
-            await trio.sleep(self._plan.round_s)
+            await trio.sleep(self._plan.round_s)  # Let each session send one more request.
 
     async def _run_commands(self) -> None:
-        """Cause the operator's fault in a cluster that serves well, and watch it recover."""
-        plan = self._plan
+        """Run `--fault` and `--repair` if the cluster is healthy, and watch it recover."""
+        options = self._plan
+        # This stays the result if a signal cancels one of the waits before the fault.
         self.problem = "the drill was stopped before its fault"
         await until(lambda: self._nodes.were_polled)
-        await trio.sleep(plan.round_s)
+        await trio.sleep(options.round_s)  # Let each session send a request without the fault.
+
         for group in self._groups:
-            if failed := [each for each in group.report(self._seconds).checks if not each.passed]:
-                found = group.named(failed[0].found)
-                self.problem = f"the fault was not caused, as the drill fails without it: {found}"
+            if failed_checks := [
+                check for check in group.report(self._seconds).checks if not check.passed
+            ]:
+                failure = group.named(failed_checks[0].found)
+                self.problem = f"the fault was not caused, as the drill fails without it: {failure}"
                 return
         try:
-            lost = await self._nodes.lost_redundancy()
+            lost_redundancy = await self._nodes.lost_redundancy()
         except NodeRefusedError as error:
-            lost = f"the redundancy is unknown: {error.format_message()}"
-        if lost:
-            self.problem = f"the fault was not caused, as {lost}; repair that first"
+            lost_redundancy = f"the redundancy is unknown: {error.format_message()}"
+        if lost_redundancy:
+            self.problem = f"the fault was not caused, as {lost_redundancy}; repair that first"
             return
-        with trio.move_on_after(plan.seconds):
+
+        with trio.move_on_after(options.seconds):
             try:
-                await self._fault.hold(plan.hold_s)
+                await self._fault.hold(options.hold_s)
             except trio.Cancelled:
                 self._warnings.append("the drill was stopped before --hold was over")
                 raise
             finally:
                 self.problem = self._fault.problem
             # The nodes may need a moment to notice a repair that restarts something.
-            await trio.sleep(plan.round_s)
-            with trio.move_on_after(plan.recovery_s):
+            await trio.sleep(options.round_s)
+            with trio.move_on_after(options.recovery_s):
                 await until(lambda: not self._unrecovered())
-            await trio.sleep(plan.round_s)
+            await trio.sleep(options.round_s)  # Let each session send one more request.

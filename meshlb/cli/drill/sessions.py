@@ -1,16 +1,16 @@
 """Runs the sessions of one kind of traffic through random nodes, and records how they fare.
 
-A session is one simulated user. After each response the drill asks the nodes for its pin, so it
-first finds out which key they pin by, such as a cookie. `meshlb.testbed.judgement` has the verdict.
+A session is one simulated user. After each response the drill asks the nodes for the session's pin,
+the stick-table entry that binds it to a backend. So it first finds out which key the nodes pin by,
+such as a cookie. `meshlb.testbed.judgement` judges the recorded history.
 
 A drill calls `try_nodes`, `start` and `wait_until_open`, and causes its fault. Then it calls `end`,
-waits for `is_settled`, and takes the `final_report`. In each *turn* that the pacer gives it, a
-session tries nodes until one responds. A *room* is a group of sessions that share a key, and so
-must share a backend. For *model clients*, see `clients`.
+waits for `is_settled`, and takes the `final_report`. Whenever the rate limiter lets a session send,
+it tries nodes until one responds.
 
-A response is *worse* if the user would notice it: a server error, say, or a redirect or 401 where
-the session has had a 200. A room *is split* (`DrilledRoom.split`) if its sessions are at different
-backends at once. That is unrelated to a *traffic split*, which divides a route among several pools.
+A response counts as worse than before if the user would notice it: a server error, say, or a
+redirect or 401 where the session has had a 200. A room is a group of sessions that share a key, and
+so must share a backend.
 """
 
 import math
@@ -57,24 +57,26 @@ from meshlb.testbed.clients import RequestPacer
 from meshlb.testbed.judgement import Limits, ReportedPin, SessionRecord, may_clear
 
 RETRY_S: Final = 0.25
-"""A session's pause after all attempts of its turn have failed."""
+"""A session's pause after a request has failed for good, at all nodes that it has tried."""
 
 ATTEMPTS_MAX: Final = 4
-"""The most nodes that a session tries in one turn, which bounds the load during an outage."""
+"""The most nodes that a session tries for one request; this bounds the load during an outage."""
 
 POLL_S: Final = 0.1
 ERRORS_MAX: Final = 100
 """The most kinds of errors that are counted separately."""
 
+# The sources of a session key other than a cookie. No cookie can have one of these names.
 OWN_KEY: Final = "(key)"
+"""The key that the session has made up, or that `--key-pattern` has found in a response."""
 ADDRESS: Final = "(address)"
+"""The session's IP address."""
 USER: Final = "(user)"
+"""The user who logs in at a forward proxy."""
 CERTIFICATE: Final = "(certificate)"
+"""The fingerprint of the client certificate."""
 SENT: Final = "(sent)"
-"""The sources of a session key other than a cookie; no cookie can have these names.
-
-`SENT` is followed by one of `DrillOptions.key_templates`.
-"""
+"""The prefix for a part of the request; one of `DrillOptions.key_templates` follows it."""
 
 NO_PIN: Final = ReportedPin("")
 """A placeholder pin for traffic that has no pins to look up."""
@@ -93,13 +95,18 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 def _agreed_backend(pins: list[ReportedPin] | None) -> str:
-    """Return the backend that all pins name; empty if they differ, or one may yet give way."""
+    """Return the backend that all pins name; "" if they differ, or any of them is not agreed."""
     backends = {pin.backend if pin.agreed else "" for pin in pins or ()}
     return backends.pop() if len(backends) == 1 else ""
 
 
 class SessionGroup:
-    """The sessions of one kind of traffic."""
+    """Runs the sessions of one kind of traffic, and reports on them.
+
+    Attributes:
+        options: the options of this traffic.
+        clients: the realistic clients, which measure how long real users would wait.
+    """
 
     def __init__(self, plan: DrillOptions, nodes: DrillNodes) -> None:
         self.plan = plan
@@ -108,82 +115,106 @@ class SessionGroup:
         self._visit = visit_for(plan)
         self._has_pins = not plan.no_sticky and bool(plan.pools)
         self._key_place = OWN_KEY if plan.header else plan.cookie
-        """The name of the cookie that has the session key, or a place such as `OWN_KEY`."""
+        """Where the session key is: the name of a cookie, or a constant such as `OWN_KEY`. If no
+        flag says so, it is empty until `_find_key` has found out.
+        """
         self._pace = RequestPacer(plan.rate)
         self.clients = ModelClients(plan, nodes, self._pace)
         self._fingerprint = tls_for(plan)[1] if plan.client_cert else ""
         self._records: dict[DrillSession, SessionRecord] = {}
         self._rooms: dict[str, DrilledRoom] = {}
-        """The room for each name of a session; without `--room-size`, a room has one client."""
+        """The rooms by the name that their sessions share. Without `--room-size`, each session has
+        a room of its own.
+        """
+
         sources = cycle(plan.sources or [""])
-        name = ""
+        room_name = ""
         for number in range(plan.sessions):
-            joins = number % (plan.room_size or 1)
-            session = DrillSession(plan.header, next(sources), name=name if joins else "")
-            self._records[session], name = SessionRecord(), session.name
-            self._rooms.setdefault(name, DrilledRoom(session))
+            # The first session of a room makes up a name, and the others reuse it.
+            index_in_room = number % (plan.room_size or 1)
+            session = DrillSession(
+                plan.header, next(sources), name=room_name if index_in_room else ""
+            )
+            self._records[session] = SessionRecord()
+            room_name = session.name
+            self._rooms.setdefault(room_name, DrilledRoom(session))
+
         self._local_warnings = {*reached_locally(plan.hosts)}
-        """The warnings about local addresses, which may come and go during the drill."""
+        """The warnings that an address of the site was on this very machine. They are collected
+        throughout the drill, because floating addresses move.
+        """
         self._local_check_at = 0.0
         self._requests = 0
         self._has_seen_names = False
+        """Whether any response has named its backend."""
         self._is_ending = False
         self._in_flight: dict[SessionRecord, float] = {}
-        """When each session has sent the request that it is waiting for."""
+        """For each session that is waiting for a response, when it sent the request."""
         self._serving_since = math.inf
-        """When service resumed: the first good response since a session's attempts all failed."""
+        """When service resumed: the time of the first good response since a request last failed for
+        good. It is infinity until that response.
+        """
         self._errors: Counter[str] = Counter()
 
     def report(self, seconds: float) -> Report:
         """Return the results so far."""
-        plan = self.plan
+        options = self.plan
         report = build(
+            # A session without a pin has not opened yet.
             [record for record in self._records.values() if record.pin],
             self.nodes.outages,
-            Limits(max_gap_s=plan.max_gap_s, max_errors=plan.max_errors),
-            scenario=scenario_name(plan.scenario, plan.backend, plan.fault),
-            pool="" if plan.destination else ", ".join(plan.pools),
+            Limits(max_gap_s=options.max_gap_s, max_errors=options.max_errors),
+            scenario=scenario_name(options.scenario, options.backend, options.fault),
+            pool="" if options.destination else ", ".join(options.pools),
             keeps=self._keeps(),
-            nodes=len(plan.urls),
+            nodes=len(options.urls),
             seconds=seconds,
             requests=self._requests,
             errors=dict(self._errors),
             load=DrillLoad(
-                urls=[public(str(url)) for url in plan.urls],
-                kind=plan.kind.value,
-                destination=plan.destination,
-                websocket=bool(plan.websocket),
-                rate=plan.rate,
-                timeout_s=plan.timeout_s,
+                urls=[public(str(url)) for url in options.urls],
+                kind=options.kind.value,
+                destination=options.destination,
+                websocket=bool(options.websocket),
+                rate=options.rate,
+                timeout_s=options.timeout_s,
             ),
         )
-        if plan.room_size:
+        if options.room_size:
             report = with_rooms(report, [room.split for room in self._rooms.values()])
-        return with_clients(report, self.clients.waits(), plan.max_gap_for)
+        return with_clients(report, self.clients.waits(), options.max_gap_for)
 
     def _keeps(self) -> str:
-        plan = self.plan
-        if plan.kind is TrafficKind.VALUES:
+        """Return what the sessions must keep, for `Report.keeps`."""
+        options = self.plan
+        if options.kind is TrafficKind.VALUES:
             return "values"
-        return "backend" if self._has_pins or plan.backend_pattern or plan.backend_header else ""
+        return (
+            "backend" if self._has_pins or options.backend_pattern or options.backend_header else ""
+        )
 
     def final_report(self, seconds: float) -> Report:
-        """Return `report` with the unfinished waits, the warnings, the cluster and the timeline."""
+        """Return the complete report, which also counts the waits that have not ended.
+
+        It adds the warnings, the dead addresses, the cluster and the timeline to `report`.
+        """
         now = trio.current_time()
         for record in self._records.values():
             if record.failing or record in self._in_flight:
-                self.recorder.waited(*record.waited(self._in_flight.get(record, now), now))
+                since, wait_s = record.waited(self._in_flight.get(record, now), now)
+                self.recorder.waited(since, wait_s)
         return replace(
             self.report(seconds),
             warnings=list(self._warnings()),
-            dead_addresses=[silence for silence, _ in self.clients.dead_addresses()],
+            dead_addresses=[downtime for downtime, _ in self.clients.dead_addresses()],
             cluster=self.nodes.cluster,
             timeline=self.recorder.timeline(now),
         )
 
     def _warnings(self) -> Iterator[str]:
-        for silence, advice in self.clients.dead_addresses():
-            yield f"{silence.address} stayed dead for {silence}. {advice}"
+        """Yield warnings about dead addresses, and about what the drill has not really tested."""
+        for downtime, advice in self.clients.dead_addresses():
+            yield f"{downtime.address} stayed dead for {downtime}. {advice}"
         urls = [self.plan.site] if self.plan.site else self.plan.urls
         yield from names_without_dns(url.raw_host.decode() for url in urls)
         yield from sorted(self._local_warnings.union(reached_locally(self.plan.hosts)))
@@ -193,13 +224,15 @@ class SessionGroup:
                 f"the site's address {address} was not tested, as {source} has no route to it;"
                 " repeat the drill from an address that has one"
             )
+
         records = self._records.values()
-        if (status := min(record.best_status for record in records)) >= 400:
+        status = min(record.best_status for record in records)
+        if status >= 400:
             yield (
                 f"the best response was status {status}, which proves little about the application;"
                 " name one of its pages with --path"
             )
-        if self._key_place == ADDRESS and len({each.address for each in self._records}) == 1:
+        if self._key_place == ADDRESS and len({session.address for session in self._records}) == 1:
             yield (
                 "all sessions came from one address, so they tested one pin; name more addresses of"
                 " this machine with --source"
@@ -216,10 +249,12 @@ class SessionGroup:
         if self._key_place.startswith(SENT) and SESSION not in self._key_place:
             yield f"all sessions had one path, so they tested one pin; put {SESSION} into it"
         if len(self.plan.pools) > 1 and self._has_pins:
-            used = {record.first.rpartition("/")[0] for record in records}
-            used |= {record.pin.pool for record in records if record.pin}
-            if unused := [pool for pool in self.plan.pools if pool not in used]:
-                yield f"no session went to these pools of the split: {', '.join(unused)}"
+            # With a traffic split, backends are called POOL/NAME; `first` is a session's first
+            # backend.
+            used_pools = {record.first.rpartition("/")[0] for record in records}
+            used_pools |= {record.pin.pool for record in records if record.pin}
+            if unused_pools := [pool for pool in self.plan.pools if pool not in used_pools]:
+                yield f"no session went to these pools of the split: {', '.join(unused_pools)}"
 
     def end(self) -> None:
         """Let each session stop as soon as its verdict is clear.
@@ -229,19 +264,27 @@ class SessionGroup:
         self._is_ending = True
 
     def is_settled(self, ended_at: float) -> bool:
-        """Return whether the verdict is final for a scenario that ended at `ended_at`."""
+        """Return whether the verdict is final for a scenario that ended at `ended_at`.
+
+        It is not while a request from before that time is unanswered, or a violation may still
+        clear.
+        """
         if any(sent_at < ended_at for sent_at in self._in_flight.values()):
             return False
         return self.clients.is_settled(ended_at) and all(map(self._is_done, self._records))
 
     def _is_done(self, session: DrillSession) -> bool:
-        """Return whether the drill is ending, and more requests cannot clear a violation."""
+        """Return whether a session may stop sending requests.
+
+        It may once the drill is ending, and more requests cannot clear a violation.
+        """
+        # A room that is split between backends may still come together.
         if not self._is_ending or self._rooms[session.name].split:
             return False
         return not may_clear(self._records[session], self.nodes.outages, trio.current_time())
 
     async def try_nodes(self) -> None:
-        """Send the first session to each node.
+        """Send the first session to each node, to check that it serves and to find the key.
 
         Raises:
             NodeRefusedError: a node does not serve, or no node knows the pin of a session.
@@ -270,51 +313,62 @@ class SessionGroup:
         with trio.move_on_after(2 * self.plan.round_s + self.plan.settle_timeout_s):
             await until(lambda: all(record.pin for record in self._records.values()))
             return
-        failed = "".join(f"; {kind}" for kind, _ in self._errors.most_common(1))
-        done = "agreed on a backend for" if self._has_pins else "served"
-        raise self._refusal(f"the nodes have not {done} every session in time{failed}")
+        top_error = "".join(f"; {kind}" for kind, _ in self._errors.most_common(1))
+        verb = "agreed on a backend for" if self._has_pins else "served"
+        raise self._refusal(f"the nodes have not {verb} every session in time{top_error}")
 
     def _refusal(self, reason: str) -> NodeRefusedError:
         return NodeRefusedError(self.named(reason))
 
     def named(self, text: str) -> str:
-        """Return `text` after the name of this traffic, if it has one."""
+        """Prefix `text` with the name that this traffic has in a drill file, if any."""
         return f"{self.plan.name}: {text}" if self.plan.name else text
 
     async def _find_key(self, session: DrillSession, url: httpx.URL) -> None:
-        """Find out by which key the nodes have pinned a session that they have just served."""
-        plan = self.plan
-        choices = [list(session.jar.values), [OWN_KEY]]
-        if plan.has_cookies:
-            choices += [[SENT + template] for template in plan.key_templates]
-        if plan.client_cert:
-            choices.append([CERTIFICATE])
-        if plan.sources or not plan.has_cookies:
-            choices.append([ADDRESS])
-        if plan.destination:
-            choices = [[USER], [ADDRESS]]
-        elif self._key_place:
-            choices = [[self._key_place]]
-        with trio.move_on_after(plan.settle_timeout_s):
-            for places in cycle(choices):
-                known = {
-                    key: place
-                    for place in reversed(places)
-                    if (key := self._key_at(session, place))
+        """Find out by which key the nodes have pinned a session that they have just served.
+
+        The result is stored in `_key_place`. Each candidate for the key is looked up at the nodes,
+        again and again, until one has a pin.
+
+        Raises:
+            NodeRefusedError: no candidate has a pin in time, or several cookies have.
+        """
+        options = self.plan
+        # Groups of candidates, which are tried in order. The first group has all cookies.
+        candidate_groups = [list(session.jar.values), [OWN_KEY]]
+        if options.has_cookies:
+            candidate_groups += [[SENT + template] for template in options.key_templates]
+        if options.client_cert:
+            candidate_groups.append([CERTIFICATE])
+        if options.sources or not options.has_cookies:
+            candidate_groups.append([ADDRESS])
+        if options.destination:  # A forward proxy pins by the user or by the client's address.
+            candidate_groups = [[USER], [ADDRESS]]
+        elif self._key_place:  # A flag, or an earlier call, has determined it.
+            candidate_groups = [[self._key_place]]
+
+        with trio.move_on_after(options.settle_timeout_s):
+            for key_sources in cycle(candidate_groups):
+                # The candidates that have a pin. Of those with the same key, the first wins.
+                source_by_key = {
+                    key: key_source
+                    for key_source in reversed(key_sources)
+                    if (key := self._key_at(session, key_source))
                     and await self.nodes.pins(key, or_cookie=True)
                 }
                 # With TLS, one key may come in two cookies; only different keys are ambiguous.
-                if len(known) > 1:
-                    names = " or ".join(sorted(known.values()))
+                if len(source_by_key) > 1:
+                    names = " or ".join(sorted(source_by_key.values()))
                     raise self._refusal(f"name the session cookie with --cookie: {names}")
-                if known:
-                    (self._key_place,) = known.values()
+                if source_by_key:
+                    (self._key_place,) = source_by_key.values()
                     return
                 await trio.sleep(POLL_S)
+
         advice = f"the pool pins by source-ip, and sees this machine as {session.address}"
-        if plan.destination:
+        if options.destination:
             advice = "no parent looks the destination up, or use --backend-pattern"
-        elif plan.has_cookies:
+        elif options.has_cookies:
             advice = (
                 "the pool pins by a cookie, or use --cookie, --header, --key-pattern, --source or"
                 f" --client-cert, or put {SESSION} where the key belongs in --path or --send"
@@ -325,20 +379,22 @@ class SessionGroup:
             " --no-sticky"
         )
 
-    def _key_at(self, session: DrillSession, place: str) -> str:
-        """Return the key that a session has in this place; empty if it has none yet."""
-        if place in (ADDRESS, USER):
-            client = session.address if place == ADDRESS else self.plan.urls[0].username
+    def _key_at(self, session: DrillSession, key_source: str) -> str:
+        """Return a session's key from a cookie or another source; "" if it has none yet."""
+        if key_source in (ADDRESS, USER):
+            client = session.address if key_source == ADDRESS else self.plan.urls[0].username
+            # The key of a forward proxy is "CLIENT HOST:PORT"; otherwise there is no destination.
             return client and f"{client} {self.plan.destination}".rstrip()
-        if place == OWN_KEY:
+        if key_source == OWN_KEY:
             return session.issued_key or session.name
-        if place == CERTIFICATE:
+        if key_source == CERTIFICATE:
             return self._fingerprint
-        if place.startswith(SENT):
-            return filled(place.removeprefix(SENT).encode(), session).decode()
-        return session.jar.values.get(place, "")
+        if key_source.startswith(SENT):
+            return filled(key_source.removeprefix(SENT).encode(), session).decode()
+        return session.jar.values.get(key_source, "")
 
     def _note_local_addresses(self) -> None:
+        """Check, at most once per request interval, whether this machine has a site's address."""
         if trio.current_time() >= self._local_check_at:
             self._local_check_at = trio.current_time() + self.plan.round_s
             self._local_warnings.update(reached_locally(self.plan.hosts))
@@ -352,20 +408,27 @@ class SessionGroup:
             if self._is_done(session):
                 return
             self._note_local_addresses()
-            # Once service has resumed, time spent waiting for the pacer is not part of the outage.
+
+            # Once service has resumed, time spent waiting for the rate limiter is not part of this
+            # session's outage.
             idle_s = max(0.0, trio.current_time() - self._serving_since) if record.failing else 0.0
             failing_since = record.failing_since
-            # Without a response a session tries the other nodes at once, unlike the model clients.
-            # A single URL is tried twice, because its name may lead to several nodes.
+
+            # Without a response, a session tries the other nodes at once. A single URL is tried
+            # twice, because its name may lead to several nodes.
             random.shuffle(urls)
-            for url in (urls if len(urls) > 1 else 2 * urls)[:ATTEMPTS_MAX]:
+            candidates = urls if len(urls) > 1 else 2 * urls
+            for url in candidates[:ATTEMPTS_MAX]:
                 failure = await self._send_request(
                     session, url, stay_s=self.plan.round_s, idle_s=idle_s
                 )
                 if failure is None or is_response(failure):
                     break
-                if record.failing_since != failing_since:  # It was served, and lost its WebSocket.
+                if record.failing_since != failing_since:
+                    # A new outage has begun, for example because the session was served and then
+                    # lost its WebSocket. The idle time was part of the old one.
                     idle_s = 0.0
+
             if failure is not None:
                 self._serving_since = math.inf
                 await trio.sleep(RETRY_S)
@@ -376,90 +439,108 @@ class SessionGroup:
         """Send one request of a session and record the outcome; return its failure, if any.
 
         Args:
-            stay_s: how long a lasting connection, such as a WebSocket, stays open afterwards.
-            idle_s: the time spent waiting for the pacer, which does not count as an outage.
+            session: the session that sends the request.
+            url: the node to send it to.
+            stay_s: how long a long-lived connection, such as a WebSocket, stays open afterwards.
+            idle_s: the time spent waiting for the rate limiter, which is not part of an outage.
         """
         self._requests += 1
-        record, failure = self._records[session], None
-        former_key = self._key_at(session, self._key_place)
-        former_pin = record.pin
+        record = self._records[session]
+        failure = None
+        previous_key = self._key_at(session, self._key_place)
+        previous_pin = record.pin
         self._in_flight[record] = sent_at = trio.current_time()
         try:
-            async with self._visit(url, session) as answer:
+            async with self._visit(url, session) as response:
                 self.clients.answered(url)
-                if not record.accepts(answer.status):
-                    raise WorseStatusError(f"status {answer.status}")
+                if not record.accepts(response.status):
+                    raise WorseStatusError(f"status {response.status}")
                 now = self._served(record, idle_s=idle_s)
-                if not self._has_pins:  # So that the name in the first response counts too.
+                if not self._has_pins:
+                    # Set the placeholder first. `SessionRecord` ignores the backend's name in a
+                    # response that changes the pin, and would thus miss the first name.
                     record.found_at([NO_PIN], now)
                 pins = await self._pins(session)
                 record.answered(
                     sent_at,
                     now,
                     pins,
-                    answered_by=answer.backend,
+                    answered_by=response.backend,
                     idle_s=idle_s,
-                    has_new_key=self._key_at(session, self._key_place) != former_key,
+                    has_new_key=self._key_at(session, self._key_place) != previous_key,
                 )
-                record.loss = answer.loss
-                self._has_seen_names |= bool(answer.backend)
-                if former_pin and record.pin and former_pin.backend != record.pin.backend:
+                record.loss = response.loss
+                self._has_seen_names |= bool(response.backend)
+                if previous_pin and record.pin and previous_pin.backend != record.pin.backend:
                     self.recorder.count("moved", sent_at, now)
-                await self._hold_connection(session, answer, _agreed_backend(pins), sent_at, stay_s)
+                await self._hold_connection(
+                    session, response, _agreed_backend(pins), sent_at, stay_s
+                )
         except* FAILURES as failures:
             failure = first_of(failures)
+
         if failure is not None:
             self._rooms[session.name].forget(session)
             # If the request had been served, its open connection has failed only now.
-            was_open = self._in_flight.pop(record, None) is None
-            self._failed(record, url, failure, trio.current_time() if was_open else sent_at)
+            was_served = self._in_flight.pop(record, None) is None
+            self._failed(record, url, failure, trio.current_time() if was_served else sent_at)
             if is_response(failure):
+                # A worse response, such as a redirect to the login, may have come from another
+                # backend.
                 pins = await self._pins(session)
-                is_new = self._key_at(session, self._key_place) != former_key
-                record.found_at(pins or (), trio.current_time(), has_new_key=is_new)
+                has_new_key = self._key_at(session, self._key_place) != previous_key
+                record.found_at(pins or (), trio.current_time(), has_new_key=has_new_key)
         return failure
 
     async def _hold_connection(
         self,
         session: DrillSession,
-        answer: SessionResponse,
-        pinned: str,
+        response: SessionResponse,
+        pinned_backend: str,
         sent_at: float,
         seconds: float,
     ) -> None:
-        """Tell the session's room its backend, and wait for the next turn.
+        """Record the session's backend in its room, and keep its connection open for `seconds`.
 
-        The first client of a room keeps its connection, which the nodes must end if the room moves.
+        The first session of a room keeps its connection for longer, because the nodes must close it
+        if the room moves. `pinned_backend` is the backend of the agreed pin, or "".
         """
         room = self._rooms[session.name]
-        backend = answer.backend or pinned
-        is_confirmed = room.seen(session, backend, sent_at, trio.current_time())
-        await answer.stay(seconds)
+        backend = response.backend or pinned_backend
+        is_same_backend = room.seen(session, backend, sent_at, trio.current_time())
+        await response.stay(seconds)
         is_first_in_room = self.plan.room_size and session is room.first
         # Only a connection that is pinged shows that it still reaches its backend.
-        keeps_connection = is_first_in_room and answer.pings and seconds
-        while keeps_connection and pinned and is_confirmed and not self._is_done(session):
+        keeps_connection = is_first_in_room and response.pings and seconds
+        # Keep it only at an agreed backend that has answered this session twice in a row.
+        while (
+            keeps_connection and pinned_backend and is_same_backend and not self._is_done(session)
+        ):
             sent_at = trio.current_time()
-            await answer.stay(seconds)
+            await response.stay(seconds)
             room.seen(session, backend, sent_at, trio.current_time())
 
     async def _pins(self, session: DrillSession) -> list[ReportedPin] | None:
+        """Look up the session's pin at all nodes; return None if no node could be asked."""
         if not self._has_pins:
             return [NO_PIN]
-        places = [self._key_place]
+        key_sources = [self._key_place]
         if len(self.plan.pools) > 1:  # Pools of a traffic split may call their cookies NAME+POOL.
-            name = self._key_place.partition("+")[0]
-            places += [each for each in session.jar.values if each.partition("+")[0] == name]
-        keys = {self._key_at(session, place) for place in places} - {""}
+            base_name = self._key_place.partition("+")[0]
+            key_sources += [
+                cookie for cookie in session.jar.values if cookie.partition("+")[0] == base_name
+            ]
+        keys = {self._key_at(session, key_source) for key_source in key_sources} - {""}
         return await self.nodes.pins(*keys) if keys else []
 
     def _served(self, record: SessionRecord, *, idle_s: float) -> float:
-        """Record that a session's request has got a good response; return the time."""
+        """Record that a session's request has got a good response; return the current time."""
         sent_at = self._in_flight.pop(record)
         now = trio.current_time()
         self._serving_since = min(self._serving_since, now)
         self.recorder.served(sent_at, now)
-        self.recorder.waited(*record.waited(sent_at, now, idle_s=idle_s))
+        since, wait_s = record.waited(sent_at, now, idle_s=idle_s)
+        self.recorder.waited(since, wait_s)
         return now
 
     def _failed(
@@ -468,6 +549,7 @@ class SessionGroup:
         """Record a failed request; `since` is the time at which the session lost service."""
         if isinstance(failure, PingTimeoutError):
             since = failure.sent_at
+        # Count a bad response as worse, unless `SessionRecord.accepts` has already done so.
         if isinstance(failure, ConnectionRejected):
             record.reject(f"status {failure.status_code} instead of a WebSocket")
         elif is_response(failure) and not isinstance(failure, WorseStatusError):
@@ -475,6 +557,6 @@ class SessionGroup:
         record.failed(since)
         outcome = "worse" if is_response(failure) else "unanswered"
         self.recorder.count(outcome, since, trio.current_time())
-        kind = f"{url}: {reason_of(failure)}"
-        if kind in self._errors or len(self._errors) < ERRORS_MAX:
-            self._errors[kind] += 1
+        description = f"{url}: {reason_of(failure)}"
+        if description in self._errors or len(self._errors) < ERRORS_MAX:
+            self._errors[description] += 1

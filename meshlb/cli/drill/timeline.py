@@ -1,10 +1,10 @@
-"""What happened when during a drill: its fault, its requests, and what the nodes noticed. Pure.
+"""Records what happened when during a drill: its fault, its requests, and what the nodes noticed.
 
-Times are passed in as seconds of one clock, and come out as seconds since the drill started.
+Times are passed in as readings of one clock, and come out as seconds since the drill started.
 
-A request is *served*, *unanswered*, or *worse*: answered, but with a server error or less well than
-before. `TimelineRecorder` counts it twice: in an *interval*, which is one bar of a chart, and in a
-*phase*: before, during or after the fault.
+A request has one of three outcomes: `served`, `unanswered`, or `worse`, which is a server error or
+a response that is worse than the session's earlier ones. `TimelineRecorder` counts each request
+twice: in its interval (one bar of the chart), and in its phase (before, during or after the fault).
 """
 
 import math
@@ -18,18 +18,23 @@ from meshlb.records import dataclass
 from meshlb.views import BackendView, MemberView, StatusView
 
 INTERVAL_S: Final = 0.5
+"""The initial length of an interval."""
 INTERVALS_MAX: Final = 200
 """The most bars of a chart. When a drill outlasts them, each interval becomes twice as long."""
 
 EVENTS_MAX: Final = 1_000
-"""The most events, and changes of state, that are kept. Later events are only counted."""
+"""The most events that are kept, and the most changes of state for each node and backend. Later
+events are only counted.
+"""
 
 SLOWER_BY_S: Final = 0.25
 """A response is slow if it exceeds twice the highest latency before the fault by this much."""
 SLOW_RESPONSES_MIN: Final = 5
+"""Latency counts as an effect of the fault if at least this many responses, and at least a tenth of
+all, are slow.
+"""
 STALL_S: Final = 2.0
-"""Latency counts as an effect of the fault if at least `SLOW_RESPONSES_MIN` responses (and a tenth
-of all) are slow, or if one exceeds the threshold for slow ones by `STALL_S`."""
+"""A single response counts as an effect if it exceeds the threshold for slow ones by this much."""
 
 STATES: Final = (
     *("unknown", "alive", "up"),
@@ -66,7 +71,7 @@ class RequestFigures:
     unanswered: int
     worse: int
     moved: int
-    """Responses after which the session was at another backend."""
+    """The number of responses after which the session was at another backend."""
     p50_s: float | None
     p99_s: float | None
     longest_wait_s: float
@@ -75,11 +80,13 @@ class RequestFigures:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrillEvent:
-    """A change that a node has reported. If a node is `silent`, the drill has seen that itself."""
+    """A change that a node has reported, or the drill's own finding that a node is silent."""
 
     at_s: float
     seen_by: str
+    """The node that has reported the change; empty if the drill has seen it itself."""
     kind: str
+    """A key of `WORDING`."""
     name: str
     state: str
 
@@ -106,10 +113,11 @@ class StateChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeline:
-    """The course of a drill; `timeline` in its JSON."""
+    """The history of a drill; this is `timeline` in the report's JSON."""
 
     seconds: float = 0.0
     fault_from_s: float | None = None
+    """When the fault began; None if the drill caused none."""
     fault_until_s: float | None = None
     interval_s: float = INTERVAL_S
     intervals: Sequence[RequestFigures] = ()
@@ -118,6 +126,7 @@ class Timeline:
     events: Sequence[DrillEvent] = ()
     events_left_out: int = 0
     nodes: Mapping[str, Sequence[StateChange]] = field(default_factory=dict)
+    """The changes of state of each node, by its name. `backends` has those of the backends."""
     backends: Mapping[str, Sequence[StateChange]] = field(default_factory=dict)
 
 
@@ -129,8 +138,9 @@ class RequestTally:
 
     def __init__(self) -> None:
         self.outcomes: Counter[str] = Counter()
+        """The counts of `unanswered`, `worse` and `moved`."""
         self.latencies_s: Counter[float] = Counter()
-        """The served requests by their latency, to two significant digits."""
+        """The number of served requests for each latency, rounded to two significant digits."""
         self.longest_wait_s = 0.0
 
     def absorb(self, other: "RequestTally") -> None:
@@ -141,11 +151,16 @@ class RequestTally:
 
     def latency_s(self, percent: float) -> float | None:
         """Return a percentile by the nearest rank; None if no request was served."""
-        values = sorted(self.latencies_s)
-        ranks = accumulate(self.latencies_s[value] for value in values)
-        wanted = math.ceil(self.latencies_s.total() * percent / 100)
+        latencies = sorted(self.latencies_s)
+        cumulative_counts = accumulate(self.latencies_s[value] for value in latencies)
+        target_rank = math.ceil(self.latencies_s.total() * percent / 100)
         return next(
-            (each for each, rank in zip(values, ranks, strict=True) if rank >= wanted), None
+            (
+                latency
+                for latency, rank in zip(latencies, cumulative_counts, strict=True)
+                if rank >= target_rank
+            ),
+            None,
         )
 
     def figures(self) -> RequestFigures:
@@ -164,19 +179,28 @@ class RequestTally:
 def states_reported(
     status: StatusView, members: Sequence[MemberView], backends: Mapping[str, BackendView]
 ) -> dict[Subject, str]:
-    """Return the states that one node reports, such as `{("backend", "web1"): "up"}`."""
+    """Return the states that one node reports, such as `{("backend", "web1"): "up"}`.
+
+    The kind "node" is what the node says of itself, and "member" how it sees a member of the
+    cluster. The values for "process", "worker" and "configuration" are not shown: a change in them
+    reveals a restart or a reload.
+    """
     node = status.node
     states = {("member", member.name): member.state for member in members}
     states |= {("process", member.name): member.boot_id for member in members}
     states["process", node] = str(status.pid)
-    states["node", node] = (
-        "not ready" if not status.ready else "alive" if status.quorate else "in a minority"
-    )
+    if not status.ready:
+        states["node", node] = "not ready"
+    elif status.quorate:
+        states["node", node] = "alive"
+    else:
+        states["node", node] = "in a minority"
     states["worker", node] = str(sum(worker.restarts for worker in status.workers))
     states["configuration", node] = status.config.loaded_at
     for address, floating in status.addresses.items():
         states["address", address] = floating.holder or "no node"
     for name, backend in backends.items():
+        # A backend that is still up may have a `reason`, such as a failed health check.
         is_failing = backend.state == "up" and backend.reason
         states["backend", name] = "failing" if is_failing else str(backend.state)
     return states
@@ -187,6 +211,7 @@ class TimelineRecorder:
 
     def __init__(self, started_at: float) -> None:
         self._started_at = started_at
+        # Both times are infinity until the fault begins and ends.
         self._fault_from_s = self.fault_until_s = math.inf
         self._interval_s = INTERVAL_S
         self._intervals: list[RequestTally] = []
@@ -194,16 +219,20 @@ class TimelineRecorder:
         self._events: list[DrillEvent] = []
         self._events_left_out = 0
         self._first_effect = ""
+        """The first bad event during the fault, as a sentence."""
         self._reported: dict[str, Mapping[Subject, str]] = {}
         """The latest report of each node."""
         self._silent: set[str] = set()
+        """The nodes whose admin API has stopped answering."""
         self._worst: dict[Subject, str] = {}
+        """The current state of each node and backend: the worst that any node reports."""
         self._worst_before_fault: dict[Subject, str] = {}
         self._changes: dict[Subject, list[StateChange]] = defaultdict(list)
+        """The history of `_worst`."""
         self._branches: list[TimelineRecorder] = []
 
     def branch(self) -> "TimelineRecorder":
-        """Return a recorder for other requests and backends, with the same start and fault."""
+        """Return a recorder for one kind of traffic, which shares this one's start and fault."""
         self._branches.append(TimelineRecorder(self._started_at))
         return self._branches[-1]
 
@@ -215,18 +244,19 @@ class TimelineRecorder:
         """Record that the drill causes its fault now."""
         self._fault_from_s = self.since_start(now)
         self._worst_before_fault = dict(self._worst)
-        for branch in self._branches:
-            branch.begin_fault(now)
+        for child in self._branches:
+            child.begin_fault(now)
 
     def end_fault(self, now: float) -> None:
         """Record that the drill begins to undo its fault now."""
         self.fault_until_s = self.since_start(now)
-        for branch in self._branches:
-            branch.end_fault(now)
+        for child in self._branches:
+            child.end_fault(now)
 
     def served(self, sent_at: float, now: float) -> None:
         """Record a good response."""
         for tally in self._interval(now), self._phases[self._phase(sent_at, now)]:
+            # Rounding keeps the number of distinct latencies small.
             tally.latencies_s[float(f"{now - sent_at:.2g}")] += 1
 
     def count(self, outcome: str, sent_at: float, now: float) -> None:
@@ -235,12 +265,14 @@ class TimelineRecorder:
             tally.outcomes[outcome] += 1
 
     def waited(self, since: float, wait_s: float) -> None:
-        """Record how long a session has waited for a good response."""
+        """Record that a session has waited `wait_s` for a good response, from the time `since`."""
         for tally in self._interval(since), self._phases[self._phase(since, since + wait_s)]:
             tally.longest_wait_s = max(tally.longest_wait_s, wait_s)
 
     def _interval(self, at: float) -> RequestTally:
+        """Return the tally of the interval that contains the time `at`; create it if necessary."""
         at_s = self.since_start(at)
+        # If the drill has outlasted the intervals, merge them in pairs.
         while at_s >= INTERVALS_MAX * self._interval_s:
             for first, second in zip(self._intervals[::2], self._intervals[1::2], strict=False):
                 first.absorb(second)
@@ -258,32 +290,42 @@ class TimelineRecorder:
 
     def reported(self, node: str, states: Mapping[Subject, str], now: float) -> None:
         """Record a node's `states_reported`; each change since its last report is an event."""
-        former = dict(self._reported.get(node, states))
+        # A node's first report is compared with itself, so it causes no events.
+        previous = dict(self._reported.get(node, states))
         if node in self._silent:
             self._silent.remove(node)
-            former["node", node] = "silent"
-        if former["process", node] != states["process", node]:
-            # A new process has read its configuration and started its workers; that is no news.
-            former |= {(kind, node): states[kind, node] for kind in ("configuration", "worker")}
-        removed = {subject: "removed" for subject in former if subject[0] == "backend"}
+            previous["node", node] = "silent"
+        if previous["process", node] != states["process", node]:
+            # A new process has of course read its configuration and started its workers, so those
+            # changes are not events.
+            previous |= {(kind, node): states[kind, node] for kind in ("configuration", "worker")}
+
+        # A backend that the node no longer lists has been removed.
+        removed = {subject: "removed" for subject in previous if subject[0] == "backend"}
         self._reported[node] = states = {**removed, **states}
         for (kind, name), state in states.items():
-            is_new_member = kind == "process" and (kind, name) not in former
-            if state != former.get((kind, name)) and not is_new_member:
+            # The process of a member that has just joined is not a restart.
+            is_new_member = kind == "process" and (kind, name) not in previous
+            if state != previous.get((kind, name)) and not is_new_member:
                 self._add_event(node, kind, name, state, now)
         self._update_worst(now)
 
     def silent(self, node: str, asked_at: float, now: float) -> None:
-        """Record that a node which has reported before did not answer."""
+        """Record that a node has not answered the poll that was sent at `asked_at`.
+
+        This is ignored for a node that has never answered, or is already known to be silent.
+        """
         if node in self._reported and node not in self._silent:
             self._silent.add(node)
             since = asked_at
-            if self._phase(asked_at, now) == "during":  # The question may be older than the fault.
+            if self._phase(asked_at, now) == "during":
+                # The poll may have been sent before the fault; date the event within the fault.
                 since = max(asked_at, self._started_at + self._fault_from_s + 0.001)
             self._add_event("", "node", node, "silent", since)
             self._update_worst(since)
 
     def _add_event(self, seen_by: str, kind: str, name: str, state: str, now: float) -> None:
+        # Hide the values that only serve to detect a change, such as a process id.
         state = state if "{state}" in WORDING[kind] else "changed"
         at_s = self.since_start(now)
         event = DrillEvent(at_s=at_s, seen_by=seen_by, kind=kind, name=name, state=state)
@@ -295,35 +337,43 @@ class TimelineRecorder:
             self._events_left_out += 1
 
     def _update_worst(self, now: float) -> None:
+        """Recompute the worst reported state of each node and backend, and record changes."""
         worst = dict.fromkeys(self._worst, "unknown")
         for node, states in self._reported.items():
+            # The last report of a silent node is stale, so only its silence counts.
             current = {("node", node): "silent"} if node in self._silent else states
             for (kind, name), state in current.items():
                 subject = ("node" if kind == "member" else kind, name)
                 if subject[0] in ("node", "backend") and state in STATES:
                     worst[subject] = max(state, worst.get(subject, state), key=STATES.index)
+
         for subject, state in worst.items():
             changes = self._changes[subject]
             if state != self._worst.get(subject) and len(changes) < EVENTS_MAX:
-                # Silence is dated from the unanswered poll, which may precede the last change.
+                # A silence is dated from the unanswered poll, which may precede the last change.
+                # Keep the changes in order.
                 at_s = max([self.since_start(now), *(change.at_s for change in changes[-1:])])
                 changes.append(StateChange(at_s, state))
         self._worst = worst
 
     def effect(self) -> str:
         """Return the first sign that the fault has reached the cluster; empty if there is none."""
-        before, during = self._phases["before"], self._phases["during"]
+        before = self._phases["before"]
+        during = self._phases["during"]
         if self._first_effect:
             return self._first_effect
         if during.outcomes["unanswered"] or during.outcomes["worse"]:
             return "requests failed"
         if during.outcomes["moved"]:
             return "sessions moved to another backend"
-        usual_s = 2 * (before.latency_s(100) or 0.0) + SLOWER_BY_S
-        slow = sum(count for latency_s, count in during.latencies_s.items() if latency_s > usual_s)
-        if slow >= max(SLOW_RESPONSES_MIN, during.latencies_s.total() / 10):
+
+        slow_threshold_s = 2 * (before.latency_s(100) or 0.0) + SLOWER_BY_S
+        slow_responses = sum(
+            count for latency_s, count in during.latencies_s.items() if latency_s > slow_threshold_s
+        )
+        if slow_responses >= max(SLOW_RESPONSES_MIN, during.latencies_s.total() / 10):
             return "responses became slower"
-        if max(during.latencies_s, default=0.0) > usual_s + STALL_S:
+        if max(during.latencies_s, default=0.0) > slow_threshold_s + STALL_S:
             return "a response stalled"
         return ""
 
@@ -349,6 +399,8 @@ class TimelineRecorder:
             phases={name: tally.figures() for name, tally in self._phases.items() if has_fault},
             events=sorted(self._events, key=lambda event: event.at_s),
             events_left_out=self._events_left_out,
-            nodes={name: list(each) for (kind, name), each in changes if kind == "node"},
-            backends={name: list(each) for (kind, name), each in changes if kind == "backend"},
+            nodes={name: list(history) for (kind, name), history in changes if kind == "node"},
+            backends={
+                name: list(history) for (kind, name), history in changes if kind == "backend"
+            },
         )

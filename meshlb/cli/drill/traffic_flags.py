@@ -1,6 +1,7 @@
-"""The flags of `meshlb drill` that say what its sessions send, and how their values are read.
+"""The flags of `meshlb drill` that say what its sessions send, and the parsers of their values.
 
-A `[[traffic]]` table of a drill file has the same options. `options` says which go together.
+A `[[traffic]]` table of a drill file has the same options. The module `options` checks which of
+them go together.
 """
 
 import ipaddress
@@ -18,30 +19,31 @@ from meshlb.text.host_port import in_ascii
 from meshlb.text.saved_files import text_of
 
 FOLDER: Final = "meshlb.drill.folder"
-"""The key in click's `meta` for the drill file's folder, where relative paths begin."""
+"""The key in click's `Context.meta` for the drill file's folder, the base of relative paths."""
 
 SESSIONS_MAX: Final = 1_000
 """The most sessions of one kind of traffic, and so the most source addresses that are used."""
 
 ROOM_SIZE_MAX: Final = 50
-"""The most sessions of one room, which are compared in pairs."""
+"""The most sessions that may share one key (a room). Their backends are compared in pairs."""
 
 FILE_BYTES_MAX: Final = 16 * 2**20
 """The largest file that a drill reads; a longer one is refused, as each request holds a copy."""
 
 ESCAPES: Final = {b"r": b"\r", b"n": b"\n", b"t": b"\t", b"\\": b"\\"}
 TOKEN: Final = r"[A-Za-z0-9!#$%&'*+.^_`|~-]+"
+"""The pattern of an HTTP token, such as a method or the name of a header."""
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def shell_command(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
-    """Refuse an empty command, which a script passes when its variable is not set."""
-    if given is not None and not given.strip():
+def shell_command(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    """Validate a shell command. An empty one is refused: it may be a script's unset variable."""
+    if value is not None and not value.strip():
         raise click.BadParameter("expected a shell command, but it is empty")
-    if given and "\0" in given:
+    if value and "\0" in value:
         raise click.BadParameter("a shell command cannot contain a zero byte")
-    return given or ""
+    return value or ""
 
 
 def content_of(path: Path, opener: Callable[[Path], BinaryIO] = open_to_read) -> bytes:
@@ -56,48 +58,50 @@ def content_of(path: Path, opener: Callable[[Path], BinaryIO] = open_to_read) ->
     return content
 
 
-def _bytes(ctx: click.Context, param: click.Parameter, given: str | None) -> bytes:
-    if given is None:
+def _bytes(ctx: click.Context, param: click.Parameter, value: str | None) -> bytes:
+    """Parse bytes: the content of a file for `@FILE`, or else text with backslash escapes."""
+    if value is None:
         return b""
-    if given.startswith("@"):
-        found = content_of(Path(ctx.meta.get(FOLDER, ""), given[1:]))
+    if value.startswith("@"):
+        content = content_of(Path(ctx.meta.get(FOLDER, ""), value[1:]))
     else:
-        found = re.sub(
+        content = re.sub(
             rb"\\(?:x([0-9a-fA-F]{2})|([rnt\\]))",
             lambda match: bytes([int(match[1], 16)]) if match[1] else ESCAPES[match[2]],
-            given.encode(errors="surrogateescape"),
+            value.encode(errors="surrogateescape"),
         )
-    if not found:
+    if not content:
         raise click.BadParameter("expected at least one byte, but it is empty")
-    return found
+    return content
 
 
 def _pattern(
-    ctx: click.Context, param: click.Parameter, given: str | None
+    ctx: click.Context, param: click.Parameter, value: str | None
 ) -> re.Pattern[bytes] | None:
     try:
-        return None if given is None else re.compile(given.encode(errors="surrogateescape"))
+        return None if value is None else re.compile(value.encode(errors="surrogateescape"))
     except re.error as error:
         raise click.BadParameter(f"expected a regular expression: {error}") from None
 
 
-def _token(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
-    if given and not re.fullmatch(TOKEN, given):
+def _token(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    if value and not re.fullmatch(TOKEN, value):
         raise click.BadParameter("expected one word, without spaces or a colon")
-    return given or ""
+    return value or ""
 
 
-def _path(ctx: click.Context, param: click.Parameter, given: str | None) -> str:
-    if given and not given.isprintable():
+def _path(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    if value and not value.isprintable():
         raise click.BadParameter("expected a path of printable characters")
-    return given or ""
+    return value or ""
 
 
 def _fields(
-    ctx: click.Context, param: click.Parameter, given: Sequence[str]
+    ctx: click.Context, param: click.Parameter, value: Sequence[str]
 ) -> list[tuple[str, str]]:
+    """Parse the values of `--field` into pairs of a header's name and value."""
     fields = []
-    for text in given:
+    for text in value:
         match = re.fullmatch(rf"({TOKEN}):(.*)", text)
         if match is None or not text.isprintable():
             raise click.BadParameter("expected 'NAME: VALUE' on one line")
@@ -107,9 +111,10 @@ def _fields(
     return fields
 
 
-def _sources(ctx: click.Context, param: click.Parameter, given: Sequence[str]) -> list[str]:
+def _sources(ctx: click.Context, param: click.Parameter, value: Sequence[str]) -> list[str]:
+    """Expand the values of `--source` to single addresses, which must be this machine's."""
     try:
-        networks = [ipaddress.ip_network(text) for text in given]
+        networks = [ipaddress.ip_network(text) for text in value]
     except ValueError as error:
         raise click.BadParameter(f"expected an address or a network: {error}") from None
     hosts = chain.from_iterable(map(str, network.hosts()) for network in networks)
@@ -123,9 +128,10 @@ def _sources(ctx: click.Context, param: click.Parameter, given: Sequence[str]) -
     return addresses
 
 
-def _password(ctx: click.Context, param: click.Parameter, given: Path | None) -> str:
+def _password(ctx: click.Context, param: click.Parameter, value: Path | None) -> str:
+    """Read the password from the file of `--password-file`; "" without that flag."""
     try:
-        return "" if given is None else text_of(given, content_of(given)).strip()
+        return "" if value is None else text_of(value, content_of(value)).strip()
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -278,6 +284,7 @@ FLAGS: Final = (
 
 def traffic_flags(function: F) -> F:
     """Add all of `FLAGS` to a command."""
+    # Decorators apply from the bottom up, so this keeps the order of `FLAGS` in the help.
     for flag in reversed(FLAGS):
         function = flag(function)
     return function

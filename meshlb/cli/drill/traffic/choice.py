@@ -17,37 +17,39 @@ from meshlb.cli.exit_codes import CommandUsageError
 from meshlb.config.certificates.loading import load_certificate
 
 
-def tls_for(plan: DrillOptions) -> tuple[ssl.SSLContext, str]:
-    """Return the sessions' TLS context, and the fingerprint of their certificate, or "".
+def tls_for(options: DrillOptions) -> tuple[ssl.SSLContext, str]:
+    """Return the sessions' TLS context, and the fingerprint of their client certificate.
+
+    The fingerprint is empty without `--client-cert`.
 
     Raises:
         CommandUsageError: the certificate or its key cannot be used.
     """
-    context = under_policy(ssl.create_default_context())
-    if plan.client_cert is None:
+    context = under_policy(ssl.create_default_context())  # Applies this machine's TLS policy.
+    if options.client_cert is None:
         return context, ""
     try:
-        chain = load_certificate(context, plan.client_cert, plan.client_key)
+        chain = load_certificate(context, options.client_cert, options.client_key)
     except ValueError as error:
         raise CommandUsageError(f"--client-cert: {error}") from None
     return context, chain[0].fingerprint(SHA256()).hex()
 
 
-def visit_for(plan: DrillOptions) -> Visit:
-    """Return the function that sends the sessions' requests."""
-    trust, _ = tls_for(plan)
-    match plan.kind:
+def visit_for(options: DrillOptions) -> Visit:
+    """Return the function that makes one attempt of a session, for this kind of traffic."""
+    tls_context, _ = tls_for(options)
+    match options.kind:
         case TrafficKind.HTTP:
-            return partial(visit_page, plan, trust)
+            return partial(visit_page, options, tls_context)
         case TrafficKind.WEBSOCKET:
-            return partial(visit_websocket, plan, trust)
+            return partial(visit_websocket, options, tls_context)
         case TrafficKind.SOCKET_IO:
-            return SocketIoVisits(plan, trust).visit
+            return SocketIoVisits(options, tls_context).visit
         case TrafficKind.TCP | TrafficKind.TUNNEL:
-            return partial(visit_stream, plan, trust)
+            return partial(visit_stream, options, tls_context)
         case TrafficKind.UDP:
-            return partial(visit_datagram, plan)
+            return partial(visit_datagram, options)
         case TrafficKind.VALUES:
-            return ValueVisits(plan, trust).visit
+            return ValueVisits(options, tls_context).visit
         case TrafficKind.PROBE:
-            return partial(visit_by_command, plan)
+            return partial(visit_by_command, options)

@@ -1,4 +1,4 @@
-"""Opens a session's connections: from its source address, with TLS, and through a forward proxy."""
+"""Opens the connections of a drill's sessions: TCP, TLS, CONNECT tunnels and UDP."""
 
 import re
 import socket
@@ -16,40 +16,45 @@ from meshlb.cli.drill.traffic.visit import USER_AGENT, DrillSession, WorseRespon
 from meshlb.text.host_port import split_port
 
 LINE_BYTES_MAX: Final = 16_384
-"""The longest response head of a proxy, or line of the Redis port; a longer one is a failure."""
+"""The longest CONNECT response head or Redis reply line; a longer one is a failure."""
 
 
 @asynccontextmanager
 async def open_stream(
-    plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession
+    options: DrillOptions, tls_context: ssl.SSLContext, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[trio.abc.Stream]:
     """Yield a stream to the node at `url`, or through it to the destination of `--connect`."""
-    with trio.fail_after(plan.timeout_s):
+    with trio.fail_after(options.timeout_s):
         tcp = await trio.open_tcp_stream(
             url.raw_host.decode(), port_of(url), local_address=session.source or None
         )
     async with tcp:
         session.address = tcp.socket.getsockname()[0]
-        with trio.fail_after(plan.timeout_s):
-            stream = await _secured(tcp, url, trust, split_port(plan.host)[0])
-            if plan.connect is not None:
-                await _open_tunnel(stream, plan.destination, *plan.login(url))
-                stream = await _secured(stream, plan.connect, trust, "")
+        with trio.fail_after(options.timeout_s):
+            stream = await _secured(tcp, url, tls_context, split_port(options.host)[0])
+            if options.connect is not None:
+                await _open_tunnel(stream, options.destination, *options.login(url))
+                stream = await _secured(stream, options.connect, tls_context, "")
         yield stream
 
 
 async def _secured(
-    stream: trio.abc.Stream, url: httpx.URL, trust: ssl.SSLContext, name: str
+    stream: trio.abc.Stream, url: httpx.URL, tls_context: ssl.SSLContext, name: str
 ) -> trio.abc.Stream:
+    """Return the stream with TLS on top if the URL's scheme has TLS; otherwise unchanged.
+
+    The certificate must be valid for `name`, or for the URL's host if that is empty.
+    """
     if not has_tls(url):
         return stream
     name = name or url.raw_host.decode()
-    secured = trio.SSLStream(stream, trust, server_hostname=name, https_compatible=True)
-    await secured.do_handshake()
-    return secured
+    tls_stream = trio.SSLStream(stream, tls_context, server_hostname=name, https_compatible=True)
+    await tls_stream.do_handshake()
+    return tls_stream
 
 
 async def _open_tunnel(stream: trio.abc.Stream, destination: str, user: str, password: str) -> None:
+    """Ask a forward proxy for a tunnel to `destination`; the stream then leads there."""
     lines = [f"CONNECT {destination} HTTP/1.1", f"Host: {destination}", f"User-Agent: {USER_AGENT}"]
     if user:
         lines.append(f"Proxy-Authorization: {basic_login(user, password)}")
@@ -62,20 +67,23 @@ async def _open_tunnel(stream: trio.abc.Stream, destination: str, user: str, pas
 
 
 def basic_login(user: str, password: str) -> str:
-    """Return the value of an authorization field."""
+    """Return the value of an `Authorization` or `Proxy-Authorization` header for Basic auth."""
     return "Basic " + b64encode(f"{user}:{password}".encode()).decode()
 
 
-async def receive_until(stream: trio.abc.ReceiveStream, end: bytes) -> bytes:
-    """Return the bytes before `end`, and leave all that follow it in the stream."""
+async def receive_until(stream: trio.abc.ReceiveStream, delimiter: bytes) -> bytes:
+    """Return the bytes before `delimiter`, and consume `delimiter` as well.
+
+    The stream is read byte by byte, so that all that follows stays in it.
+    """
     received = b""
-    while not received.endswith(end):
+    while not received.endswith(delimiter):
         if len(received) >= LINE_BYTES_MAX:
             raise WorseResponseError("a response that is too long")
         if not (byte := await stream.receive_some(1)):
             raise trio.BrokenResourceError
         received += byte
-    return received.removesuffix(end)
+    return received.removesuffix(delimiter)
 
 
 @asynccontextmanager
@@ -83,9 +91,14 @@ async def open_datagrams(
     url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[trio.socket.SocketType]:
     """Yield a UDP socket for the node at `url`; this sends nothing."""
-    wanted = (socket.AF_INET6 if ":" in session.source else socket.AF_INET) if session.source else 0
-    found = await trio.socket.getaddrinfo(url.raw_host, port_of(url), wanted, socket.SOCK_DGRAM)
-    family, *_, address = found[0]
+    # The node's address must be of the same family as the source address, if there is one.
+    source_family = 0
+    if session.source:
+        source_family = socket.AF_INET6 if ":" in session.source else socket.AF_INET
+    address_infos = await trio.socket.getaddrinfo(
+        url.raw_host, port_of(url), source_family, socket.SOCK_DGRAM
+    )
+    family, *_, address = address_infos[0]
     with trio.socket.socket(family, socket.SOCK_DGRAM) as sock:
         if session.source:
             await sock.bind((session.source, 0))

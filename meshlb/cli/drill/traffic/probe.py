@@ -22,31 +22,36 @@ from meshlb.cli.exit_codes import NodeRefusedError
 
 @asynccontextmanager
 async def visit_by_command(
-    plan: DrillOptions, url: httpx.URL, session: DrillSession
+    options: DrillOptions, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
-    """Run `--probe` for one node; its output is the response."""
-    with trio.fail_after(plan.timeout_s):
-        async with open_datagrams(url, session):  # This finds the address that the node will see.
+    """Run the command of `--probe` against the node at `url`; its output is the response."""
+    with trio.fail_after(options.timeout_s):
+        # Connecting a UDP socket sends nothing, but finds the local address that the node will see.
+        async with open_datagrams(url, session):
             variables = {
                 "DRILL_HOST": url.raw_host.decode(),
                 "DRILL_PORT": str(port_of(url)),
                 "DRILL_SOURCE": session.address,
                 "DRILL_SESSION": session.issued_key or session.name,
             }
+
     try:
-        command = ShellCommand("probe", plan.probe, variables)
+        command = ShellCommand("probe", options.probe, variables)
     except NodeRefusedError as error:
         raise ProbeError(error.format_message()) from None
     try:
         command.release()
-        await command.wait(plan.timeout_s)
+        await command.wait(options.timeout_s)
     finally:
-        if (status := command.status) is None:
+        status = command.status
+        if status is None:  # The command has timed out, or this task was cancelled.
             with trio.CancelScope(shield=True):
                 await command.stop()
         output = command.close(RESPONSE_BYTES_MAX)
+
     if status is None:
         raise trio.TooSlowError
     if status:
         raise ProbeError(f"the probe {ending(status)}", output)
-    yield SessionResponse(SERVED, examine(plan, session, output.encode()), trio.sleep)
+    # There is no connection to keep open, so holding it is a plain sleep.
+    yield SessionResponse(SERVED, examine(options, session, output.encode()), trio.sleep)

@@ -1,4 +1,8 @@
-"""Sends bytes and expects bytes: over TCP, TLS, a CONNECT tunnel, or UDP."""
+"""A drill's traffic for plain byte streams and datagrams: TCP, TLS, a CONNECT tunnel, or UDP.
+
+A session sends the bytes of `--send`, if any, and checks the reply against `--expect` and the
+patterns.
+"""
 
 import ssl
 from collections.abc import AsyncIterator
@@ -24,47 +28,57 @@ from meshlb.cli.drill.traffic.visit import (
 
 @asynccontextmanager
 async def visit_stream(
-    plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession
+    options: DrillOptions, tls_context: ssl.SSLContext, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
-    """Open a connection, and make one exchange on it."""
-    async with open_stream(plan, trust, url, session) as stream:
-        # A TCP listener accepts a client before it has a backend; a forward proxy does not.
-        is_proven = plan.connect is not None and not plan.send and not plan.reads_responses
-        backend = "" if is_proven else await _exchange(plan, stream, session)
-        stay = partial(_stay_open, plan, stream, session)
-        pings = plan.keep_open and bool(plan.send)
-        yield SessionResponse(SERVED, backend, stay if plan.keep_open else trio.sleep, pings=pings)
+    """Open a connection, send the session's message, and check the reply."""
+    async with open_stream(options, tls_context, url, session) as stream:
+        # A TCP listener accepts a client before it has a backend, so only a reply shows that it
+        # serves. A forward proxy confirms a tunnel only once it has reached the destination.
+        is_tunnel_enough = (
+            options.connect is not None and not options.send and not options.reads_responses
+        )
+        backend = "" if is_tunnel_enough else await _exchange(options, stream, session)
+        hold_open = partial(_stay_open, options, stream, session)
+        pings = options.keep_open and bool(options.send)
+        yield SessionResponse(
+            SERVED, backend, hold_open if options.keep_open else trio.sleep, pings=pings
+        )
 
 
-async def _exchange(plan: DrillOptions, stream: trio.abc.Stream, session: DrillSession) -> str:
-    with trio.fail_after(plan.timeout_s):
-        await stream.send_all(message_of(plan, session))
-    return await receive_expected(plan, session, stream.receive_some)
+async def _exchange(options: DrillOptions, stream: trio.abc.Stream, session: DrillSession) -> str:
+    """Send the session's message and check the reply; return the backend's name in it, or ""."""
+    with trio.fail_after(options.timeout_s):
+        await stream.send_all(message_of(options, session))
+    return await receive_expected(options, session, stream.receive_some)
 
 
 async def _stay_open(
-    plan: DrillOptions, stream: trio.abc.Stream, session: DrillSession, seconds: float
+    options: DrillOptions, stream: trio.abc.Stream, session: DrillSession, seconds: float
 ) -> None:
-    """Read for a while, then repeat the exchange to detect a peer that died without closing."""
+    """Keep the connection open for `seconds`, and discard what arrives.
+
+    Then repeat the exchange, if there is something to send, to detect a peer that died without
+    closing.
+    """
     with trio.move_on_after(seconds):
         async for _ in stream:
             pass
-        raise trio.BrokenResourceError
-    if plan.send:
+        raise trio.BrokenResourceError  # The peer has closed the connection.
+    if options.send:
         sent_at = trio.current_time()
         try:
-            await _exchange(plan, stream, session)
+            await _exchange(options, stream, session)
         except trio.TooSlowError:
             raise PingTimeoutError(sent_at) from None
 
 
 @asynccontextmanager
 async def visit_datagram(
-    plan: DrillOptions, url: httpx.URL, session: DrillSession
+    options: DrillOptions, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
-    """Send one datagram from a new port, and wait for one."""
-    with trio.fail_after(plan.timeout_s):
+    """Send one datagram from a new port, and check the datagram that comes back."""
+    with trio.fail_after(options.timeout_s):
         async with open_datagrams(url, session) as sock:
-            await sock.send(message_of(plan, session))
+            await sock.send(message_of(options, session))
             received = await sock.recv(RESPONSE_BYTES_MAX)
-    yield SessionResponse(SERVED, examine(plan, session, received), trio.sleep)
+    yield SessionResponse(SERVED, examine(options, session, received), trio.sleep)

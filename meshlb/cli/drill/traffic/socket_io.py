@@ -1,7 +1,8 @@
 """Connects to Socket.IO as its clients do: by long polling, and then by an upgrade to a WebSocket.
 
-The handshake goes through the node of the session's last visit, and the rest through this visit's.
-So a server that does not know the `sid` shows that two nodes have chosen different backends.
+The handshake goes through the node of the session's previous attempt, and all later requests
+through the node of the current one. So if the server does not know the `sid` (its session id), the
+two nodes have chosen different backends.
 
 Spec: the protocols Engine.IO 4 and Socket.IO 5.
 """
@@ -26,52 +27,60 @@ from meshlb.cli.drill.traffic.visit import (
 )
 from meshlb.cli.drill.traffic.web import backend_of, listen, open_socket, receive_message, request
 
+# The packet types of Engine.IO.
 PING: Final = "2"
 PONG: Final = "3"
 UPGRADE: Final = "5"
 CLOSE: Final = "1"
+# The packet types 0 and 4 of Socket.IO, each inside an Engine.IO message (type 4).
 CONNECT: Final = b"40"
 CONNECT_ERROR: Final = b"44"
 SEPARATOR: Final = b"\x1e"
+"""The byte between the packets of one polling response."""
 
 
 class SocketIoVisits:
-    """The visits of all sessions at a Socket.IO server."""
+    """The Socket.IO traffic of a drill's sessions."""
 
     def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
         self._plan = plan
         self._trust = trust
         self._last_urls: dict[DrillSession, httpx.URL] = {}
+        """The node of each session's previous attempt, if that has succeeded."""
 
     @asynccontextmanager
     async def visit(self, url: httpx.URL, session: DrillSession) -> AsyncIterator[SessionResponse]:
         """Connect, send the packet of `--send`, and wait for the expected one."""
-        plan = self._plan
-        sid, upgrades, backend = await self._handshake(url, session)
-        await self._poll(url, session, sid, filled(plan.send_first, session) or CONNECT)
+        options = self._plan
+        sid, offers_websocket, backend = await self._handshake(url, session)
+
+        # Join the namespace, and wait until the server confirms that.
+        await self._poll(url, session, sid, filled(options.send_first, session) or CONNECT)
         packets: list[bytes] = []
-        with trio.fail_after(plan.timeout_s):
+        with trio.fail_after(options.timeout_s):
             while not any(packet.startswith(CONNECT) for packet in packets):
                 packets += (await self._poll(url, session, sid)).content.split(SEPARATOR)
                 if any(packet.startswith(CONNECT_ERROR) for packet in packets):
                     raise WorseResponseError("a refusal from the Socket.IO server")
-        if plan.send:
-            await self._poll(url, session, sid, filled(plan.send, session))
+
+        if options.send:
+            await self._poll(url, session, sid, filled(options.send, session))
 
         async def receive() -> bytes:
             return packets.pop(0) if packets else (await self._poll(url, session, sid)).content
 
-        if plan.reads_responses:
-            backend = await receive_expected(plan, session, receive) or backend
-        if upgrades:
+        if options.reads_responses:
+            backend = await receive_expected(options, session, receive) or backend
+
+        if offers_websocket:
             path = self._path("websocket", sid)
-            async with open_socket(plan, self._trust, url, session, path) as socket:
-                await _upgrade(socket, plan.timeout_s)
-                replies = {PING: PONG}
+            async with open_socket(options, self._trust, url, session, path) as socket:
+                await _upgrade(socket, options.timeout_s)
+                replies = {PING: PONG}  # In Engine.IO 4, the server pings and the client answers.
                 yield SessionResponse(
                     SERVED,
                     backend,
-                    lambda seconds: listen(socket, plan.timeout_s, seconds, replies),
+                    lambda seconds: listen(socket, options.timeout_s, seconds, replies),
                     pings=True,
                 )
         else:
@@ -80,20 +89,34 @@ class SocketIoVisits:
         self._last_urls[session] = url
 
     async def _handshake(self, url: httpx.URL, session: DrillSession) -> tuple[str, bool, str]:
-        """Return the `sid`, whether the server offers WebSockets, and the backend's name."""
+        """Open an Engine.IO session.
+
+        Return its `sid`, whether the server offers WebSockets, and the backend's name.
+        """
         response = None
-        if (last := self._last_urls.pop(session, url)) != url:
+        previous_url = self._last_urls.pop(session, url)
+        if previous_url != url:
+            # The previous node may have failed since then; in that case, fall back to `url`.
             with suppress(httpx.HTTPError, trio.TooSlowError):
-                response = await self._poll(last, session, "")
+                response = await self._poll(previous_url, session, "")
         response = response or await self._poll(url, session, "")
-        sid = re.match(rb'0\{.*?"sid": ?"([\w.~-]+)"', response.content)
-        if sid is None:
+        # The response is an `open` packet: the type 0, followed by JSON.
+        sid_match = re.match(rb'0\{.*?"sid": ?"([\w.~-]+)"', response.content)
+        if sid_match is None:
             raise WorseResponseError("a response that is not a handshake of Engine.IO 4")
-        return sid[1].decode(), b'"websocket"' in response.content, backend_of(self._plan, response)
+        return (
+            sid_match[1].decode(),
+            b'"websocket"' in response.content,
+            backend_of(self._plan, response),
+        )
 
     async def _poll(
         self, url: httpx.URL, session: DrillSession, sid: str, packet: bytes = b""
     ) -> httpx.Response:
+        """Make one polling request: send `packet`, or without one, fetch the server's packets.
+
+        An empty `sid` makes the request a handshake.
+        """
         url = at_path(url, self._path("polling", sid))
         response = await request(self._plan, self._trust, url, session, packet)
         if response.status_code != SERVED:
@@ -108,6 +131,7 @@ class SocketIoVisits:
 
 
 async def _upgrade(socket: Any, timeout_s: float) -> None:
+    """Switch an Engine.IO session from polling to this WebSocket."""
     with trio.fail_after(timeout_s):
         await socket.send_message(f"{PING}probe")
         if await receive_message(socket) != f"{PONG}probe".encode():

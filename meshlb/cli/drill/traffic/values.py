@@ -1,4 +1,4 @@
-"""Writes a value at the Redis port of one node, and reads it back at the next.
+"""A drill's traffic for the Redis port: writes a value at one node, and reads it at the next.
 
 Each session increments its own key, which expires after the drill. No other key is touched.
 """
@@ -25,10 +25,12 @@ class WrittenValue:
 
     def __init__(self) -> None:
         self.loss = ""
-        """A description of the first read that missed a confirmed write."""
+        """A description of the first read that missed a confirmed write; empty if none has."""
         self._latest = self._confirmed = 0
         self._unconfirmed: set[int] = set()
-        """Writes without a reply, which a frozen node may still carry out at any later time."""
+        """The values of writes without a reply. A frozen node may still carry these out at any
+        later time, so reading one of them is not a loss.
+        """
 
     def begin_write(self) -> int:
         """Return the next value to write."""
@@ -45,11 +47,12 @@ class WrittenValue:
         """Record that a node has returned `value`."""
         if value != self._confirmed and value not in self._unconfirmed and not self.loss:
             self.loss = f"read {'an older' if value else 'no'} value after a confirmed write"
+        # Later reads are compared with this value.
         self.confirm(value)
 
 
 class ValueVisits:
-    """The visits of all sessions at the Redis port."""
+    """The Redis traffic of a drill's sessions."""
 
     def __init__(self, plan: DrillOptions, trust: ssl.SSLContext) -> None:
         self._plan = plan
@@ -59,7 +62,7 @@ class ValueVisits:
     @asynccontextmanager
     async def visit(self, url: httpx.URL, session: DrillSession) -> AsyncIterator[SessionResponse]:
         """Read the session's value, and write the next one."""
-        value = self._values[session]
+        tracker = self._values[session]
         key = f"meshlb:{session.name}"
         user, password = self._plan.login(url)
         async with open_stream(self._plan, self._trust, url, session) as stream:
@@ -69,17 +72,21 @@ class ValueVisits:
                 if database := url.path.strip("/"):
                     await _call(stream, "SELECT", database)
                 try:
-                    value.read(int(await _call(stream, "GET", key) or 0))
+                    stored = await _call(stream, "GET", key)
+                    tracker.read(int(stored or 0))
                 except ValueError:
                     raise WorseResponseError("a value that the drill has not written") from None
-                written = value.begin_write()
-                await _call(stream, "SET", key, str(written), "EX", str(TTL_S))
-                value.confirm(written)
-        yield SessionResponse(SERVED, "", trio.sleep, loss=value.loss)
+                next_value = tracker.begin_write()
+                await _call(stream, "SET", key, str(next_value), "EX", str(TTL_S))
+                tracker.confirm(next_value)
+        yield SessionResponse(SERVED, "", trio.sleep, loss=tracker.loss)
 
 
 async def _call(stream: trio.abc.Stream, *words: str) -> bytes:
-    """Return the reply to a command, which is one line of text; empty for nil."""
+    """Send a Redis command, and return its reply; empty for nil.
+
+    Only simple strings and bulk strings without line breaks are understood.
+    """
     parts = [b"$%d\r\n%b\r\n" % (len(word), word) for word in map(str.encode, words)]
     await stream.send_all(b"*%d\r\n%b" % (len(parts), b"".join(parts)))
     line = await receive_until(stream, b"\r\n")
@@ -87,7 +94,8 @@ async def _call(stream: trio.abc.Stream, *words: str) -> bytes:
         return line[1:]
     if line.startswith(b"$"):
         return b"" if line == b"$-1" else await receive_until(stream, b"\r\n")
-    if line.startswith(b"-"):  # The rest of an error may repeat the arguments.
+    if line.startswith(b"-"):
+        # Report only the error's code. The rest may repeat the arguments, such as the password.
         code = line[1:].partition(b" ")[0].decode(errors="replace")
         raise WorseResponseError(f"the error {code} for {words[0]}")
     raise WorseResponseError("a response that is not in the Redis protocol")

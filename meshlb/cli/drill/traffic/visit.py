@@ -1,7 +1,8 @@
-"""What all kinds of traffic share: a session, its response, and the ways in which a visit fails.
+"""What all kinds of drill traffic share: a session, its response, and the ways an attempt fails.
 
-A *visit* is one attempt of a session at one node, such as an HTTP request. This module checks the
-response against `--expect` and the patterns. Failures go into reports, so none quotes a response.
+An attempt is one try of a session at one node, such as an HTTP request. This module checks the
+response against `--expect`, `--key-pattern` and `--backend-pattern`. Failures go into reports, so
+their messages do not quote the response.
 """
 
 import re
@@ -52,15 +53,16 @@ class ProbeError(MeshlbError):
 
 
 FAILURES: Final = (*CONNECTION_ERRORS, WorseResponseError, PingTimeoutError, ProbeError)
+"""The exceptions that mean a failed attempt."""
 
 
 class DrillSession(ClientSession):
     """One simulated user.
 
     Attributes:
-        name: the key that the session has made up.
+        name: the random session key that the drill has made up for this user.
         issued_key: the key that `--key-pattern` has found in a response, which replaces `name`.
-        source: the local address to connect from; empty lets the kernel choose.
+        source: the local address to connect from; if it is empty, the kernel chooses one.
         address: the local address of the latest connection.
         last_response: the last good response; None before the first.
         keeps_connection: whether its HTTP requests reuse the connection in `transport`.
@@ -69,7 +71,7 @@ class DrillSession(ClientSession):
     def __init__(
         self, header: str = "", source: str = "", *, name: str = "", keeps_connection: bool = False
     ) -> None:
-        """Begin a session that sends its name in the field `header`, if that is given."""
+        """Create a session that sends its name in the request header `header`, if given."""
         self.name = name or f"drill-{secrets.token_hex(8)}"
         super().__init__(fields={header: self.name} if header else None)
         self.issued_key = ""
@@ -87,15 +89,21 @@ class SessionResponse:
     backend: str
     """The backend's name as the response gives it; empty if it gives none."""
     stay: Callable[[float], Awaitable[None]]
-    """Waits this many seconds with the connection open; raises one of `FAILURES` if it is lost."""
+    """A function that keeps the connection, if there is one, open for the given seconds. It raises
+    one of `FAILURES` if the connection is lost.
+    """
     loss: str = ""
     """A description of stored data that the session has lost, if any."""
     pings: bool = False
-    """Whether `stay` ends with a round trip on the same connection."""
+    """Whether `stay` ends with a round trip, which shows that the connection still works."""
 
 
 Visit = Callable[[httpx.URL, DrillSession], AbstractAsyncContextManager[SessionResponse]]
-"""Sends a session's request to a node; raises one of `FAILURES`, or a group of them."""
+"""A function that makes one attempt: it sends a session's request to the node at a URL.
+
+Its context yields the response, and a connection that is meant to stay open does so until the
+context ends. It raises one of `FAILURES`, or a group of them.
+"""
 
 
 def filled(text: bytes, session: DrillSession) -> bytes:
@@ -105,71 +113,84 @@ def filled(text: bytes, session: DrillSession) -> bytes:
     return text.replace(SESSION.encode(), key.encode())
 
 
-def message_of(plan: DrillOptions, session: DrillSession) -> bytes:
-    """Return what the session sends next."""
-    return filled(plan.send_first if _is_opening(plan, session) else plan.send, session)
+def message_of(options: DrillOptions, session: DrillSession) -> bytes:
+    """Return what the session sends next: `--send-first` at the start, and later `--send`."""
+    return filled(options.send_first if _is_opening(options, session) else options.send, session)
 
 
-def _is_opening(plan: DrillOptions, session: DrillSession) -> bool:
-    return bool(plan.send_first) and session.last_response is None and not plan.socket_io
+def _is_opening(options: DrillOptions, session: DrillSession) -> bool:
+    """Return whether the session's message is `--send-first`, such as a login."""
+    # For Socket.IO, `--send-first` is instead the packet that opens each connection.
+    return bool(options.send_first) and session.last_response is None and not options.socket_io
 
 
-def examine(plan: DrillOptions, session: DrillSession, response: bytes) -> str:
+def examine(options: DrillOptions, session: DrillSession, response: bytes) -> str:
     """Check a response, store any session key in it, and return the backend's name, or "".
 
     Raises:
         WorseResponseError: the response lacks something that the options ask for.
     """
-    if lacking := _lacking(plan, session, response):
-        raise WorseResponseError(f"a response that does not match {lacking}")
-    session.issued_key = _found(plan.key_pattern, response) or session.issued_key
+    if unmatched_flag := _lacking(options, session, response):
+        raise WorseResponseError(f"a response that does not match {unmatched_flag}")
+    session.issued_key = _found(options.key_pattern, response) or session.issued_key
     session.last_response = response[:RESPONSE_BYTES_MAX]
-    return _found(plan.backend_pattern, response)
+    return _found(options.backend_pattern, response)
 
 
-def _lacking(plan: DrillOptions, session: DrillSession, response: bytes) -> str:
-    if plan.key_pattern and not session.issued_key and not _found(plan.key_pattern, response):
+def _lacking(options: DrillOptions, session: DrillSession, response: bytes) -> str:
+    """Return the first flag that the response does not match; "" if it matches all."""
+    if options.key_pattern and not session.issued_key and not _found(options.key_pattern, response):
         return "--key-pattern"
-    if _is_opening(plan, session):  # The response to a login is unlike the later ones.
+    if _is_opening(options, session):  # The response to a login is unlike the later ones.
         return ""
-    if filled(plan.expect, session) not in response:
+    if filled(options.expect, session) not in response:
         return "--expect"
-    if plan.backend_pattern and not _found(plan.backend_pattern, response):
+    if options.backend_pattern and not _found(options.backend_pattern, response):
         return "--backend-pattern"
     return ""
 
 
 def _found(pattern: re.Pattern[bytes] | None, response: bytes) -> str:
-    """Return the first group of a match, or all of it if the pattern has no group."""
+    """Return the first group of the first match, or the whole match if there is no group.
+
+    The result is made printable. It is empty if there is no pattern, or no match.
+    """
     match = pattern.search(response) if pattern else None
-    found = match[min(1, match.re.groups)] if match else None
-    return legible((found or b"").decode(errors="backslashreplace"))
+    matched = match[min(1, match.re.groups)] if match else None
+    return legible((matched or b"").decode(errors="backslashreplace"))
 
 
 async def receive_expected(
-    plan: DrillOptions, session: DrillSession, receive: Callable[[], Awaitable[bytes | bytearray]]
+    options: DrillOptions,
+    session: DrillSession,
+    receive: Callable[[], Awaitable[bytes | bytearray]],
 ) -> str:
-    """Call `receive` until the response matches or ends; return the result of `examine`."""
+    """Call `receive` until the bytes so far match the flags; return the backend's name, or "".
+
+    If the stream ends, or the time or the size limit is reached, raise one of `FAILURES`.
+    """
     received = b""
-    with trio.move_on_after(plan.timeout_s) as waiting:
-        while len(received) < RESPONSE_BYTES_MAX and (more := await receive()):
-            received += more
-            if not _lacking(plan, session, received):
-                return examine(plan, session, received)
-    # A prefix of the last good response, such as a greeting, is truncated rather than wrong.
+    with trio.move_on_after(options.timeout_s) as timeout_scope:
+        while len(received) < RESPONSE_BYTES_MAX and (chunk := await receive()):
+            received += chunk
+            if not _lacking(options, session, received):
+                return examine(options, session, received)
+    # No match. If the bytes are a prefix of the last good response (nothing, or only a greeting),
+    # the response was cut short rather than wrong. Otherwise `examine` says what is wrong with it.
     if (session.last_response or b"").startswith(received):
-        raise trio.TooSlowError if waiting.cancelled_caught else trio.BrokenResourceError
-    return examine(plan, session, received)
+        raise trio.TooSlowError if timeout_scope.cancelled_caught else trio.BrokenResourceError
+    return examine(options, session, received)
 
 
 def is_response(failure: BaseException) -> bool:
-    """Return whether a failure is a response, which a browser shows instead of trying again."""
+    """Return whether a failure is a bad response, which a browser shows instead of retrying."""
     return isinstance(failure, WorseResponseError | ConnectionRejected)
 
 
 def reason_of(failure: BaseException) -> str:
-    """Describe one of `FAILURES`, or a group of them, in a few constant words."""
+    """Describe one of `FAILURES`, or the first of a group of them, in a few words."""
     failure = first_of(failure)
+    # httpx and trio wrap TLS errors, so search the chain of causes.
     cause: BaseException | None = failure
     while cause is not None:
         if isinstance(cause, ssl.SSLCertVerificationError):
@@ -179,7 +200,7 @@ def reason_of(failure: BaseException) -> str:
         case ConnectionRejected():
             return f"status {failure.status_code}"
         case ConnectionClosed():
-            code = failure.reason.code if failure.reason else 1006
+            code = failure.reason.code if failure.reason else 1006  # 1006: abnormal closure.
             return f"the WebSocket was closed, code {code}"
         case httpx.TimeoutException() | trio.TooSlowError():
             return "no answer in time"

@@ -1,4 +1,4 @@
-"""Sends HTTP requests, with or without a body, and opens WebSockets."""
+"""A drill's HTTP traffic: sends requests, with or without a body, and opens WebSockets."""
 
 import ssl
 import time
@@ -28,18 +28,19 @@ from meshlb.net.websocket_client import answered, websocket_over
 from meshlb.text.host_port import in_brackets, split_port
 
 SOAP_12: Final = b"http://www.w3.org/2003/05/soap-envelope"
+"""The XML namespace by which a SOAP 1.2 body is recognised."""
 
 
 @asynccontextmanager
 async def visit_page(
-    plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession
+    options: DrillOptions, tls_context: ssl.SSLContext, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
-    """Send one request."""
-    response = await request(plan, trust, url, session, message_of(plan, session))
-    backend = backend_of(plan, response)
+    """Send one HTTP request, and check its response."""
+    response = await request(options, tls_context, url, session, message_of(options, session))
+    backend = backend_of(options, response)
     try:
         if not response.is_server_error:  # An error page completes no login and issues no key.
-            backend = examine(plan, session, response.content) or backend
+            backend = examine(options, session, response.content) or backend
     except WorseResponseError as error:
         raise WorseResponseError(f"{error}, with status {response.status_code}") from None
     yield SessionResponse(response.status_code, backend, trio.sleep)
@@ -48,7 +49,10 @@ async def visit_page(
 async def request(
     plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession, body: bytes
 ) -> httpx.Response:
-    """Send a request on a new connection, unless the session keeps one; keep its cookies."""
+    """Send a request with `body`, and store the cookies of its response in the session.
+
+    It uses a new connection, unless the session keeps one open.
+    """
     headers = httpx.Headers(_fields(plan, session), encoding="utf-8")
     extensions = {}
     if body:
@@ -56,6 +60,7 @@ async def request(
     if plan.host:
         headers["Host"] = plan.host
         extensions["sni_hostname"] = split_port(plan.host)[0]
+
     transport = session.transport or httpx.AsyncHTTPTransport(
         verify=trust,
         local_address=session.source or None,
@@ -63,16 +68,18 @@ async def request(
     )
     if session.keeps_connection:
         session.transport = transport
-    http = httpx.AsyncClient(
+    client = httpx.AsyncClient(
         transport=transport,
         auth=plan.login(url) if plan.password else None,
         timeout=plan.timeout_s,
         trust_env=False,
     )
-    async with nullcontext() if session.keeps_connection else http:
+
+    # Leaving the client's context would close the connection that the session wants to keep.
+    async with nullcontext() if session.keeps_connection else client:
         # The timeout of httpx applies to each read, so it never ends an endless response.
         with trio.fail_after(plan.timeout_s + plan.max_gap_s):
-            response = await http.request(
+            response = await client.request(
                 plan.method or ("POST" if body else "GET"),
                 at_path(url, filled(url.raw_path, session).decode()),
                 content=body or None,
@@ -85,58 +92,72 @@ async def request(
 
 def media_type_of(body: bytes) -> str:
     """Return the Content-Type for a body, if `--field` gives none."""
-    first = body.removeprefix(BOM_UTF8).lstrip()[:1]
-    if first == b"<":
+    first_byte = body.removeprefix(BOM_UTF8).lstrip()[:1]
+    if first_byte == b"<":
         return f"{'application/soap+xml' if SOAP_12 in body else 'text/xml'}; charset=utf-8"
-    return "application/json" if first in (b"{", b"[") else "text/plain; charset=utf-8"
+    return "application/json" if first_byte in (b"{", b"[") else "text/plain; charset=utf-8"
 
 
-def backend_of(plan: DrillOptions, response: httpx.Response) -> str:
-    """Return the value of `--backend-header`; empty if there is none."""
-    return "".join(response.headers.get_list(plan.backend_header)[:1])
+def backend_of(options: DrillOptions, response: httpx.Response) -> str:
+    """Return the backend's name from the header that `--backend-header` names; "" if absent."""
+    return "".join(response.headers.get_list(options.backend_header)[:1])
 
 
-def _fields(plan: DrillOptions, session: DrillSession) -> dict[str, str]:
-    given = {name.title(): filled(text.encode(), session).decode() for name, text in plan.fields}
-    fields = {"User-Agent": USER_AGENT, **session.fields, **given}
-    if "Cookie" in given and session.jar.field:
-        fields["Cookie"] += f"; {session.jar.field}"
-    return fields
+def _fields(options: DrillOptions, session: DrillSession) -> dict[str, str]:
+    """Return the request headers: the session's own, and those of `--field`, which win."""
+    flag_headers = {
+        name.title(): filled(text.encode(), session).decode() for name, text in options.fields
+    }
+    headers = {"User-Agent": USER_AGENT, **session.fields, **flag_headers}
+    # A Cookie from `--field` has replaced the session's cookies, so add those again.
+    if "Cookie" in flag_headers and session.jar.field:
+        headers["Cookie"] += f"; {session.jar.field}"
+    return headers
 
 
 @asynccontextmanager
 async def visit_websocket(
-    plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession
+    options: DrillOptions, tls_context: ssl.SSLContext, url: httpx.URL, session: DrillSession
 ) -> AsyncIterator[SessionResponse]:
-    """Open a WebSocket, which stays open until the session's next turn."""
-    async with open_socket(plan, trust, url, session, plan.websocket) as socket:
-        backend = "".join(answered(socket, plan.backend_header.lower())[:1])
-        if plan.connect is not None and plan.backend_header and not backend:
-            # No pin is looked up here, so only this header can identify the backend.
+    """Open a WebSocket, send the session's message if it has one, and check the reply.
+
+    The WebSocket stays open until the context ends.
+    """
+    async with open_socket(options, tls_context, url, session, options.websocket) as socket:
+        backend = "".join(answered(socket, options.backend_header.lower())[:1])
+        if options.connect is not None and options.backend_header and not backend:
+            # Through a forward proxy, `--backend-header` replaces the look-up of pins, so nothing
+            # else can identify the backend.
             raise WorseResponseError("a response without the header of --backend-header")
-        if message := message_of(plan, session):
+        if message := message_of(options, session):
+            # Send a text frame if the message is valid UTF-8, and a binary frame otherwise.
             text = message.decode(errors="replace")
-            with trio.fail_after(plan.timeout_s):
+            with trio.fail_after(options.timeout_s):
                 await socket.send_message(text if text.encode() == message else message)
-        if message or plan.reads_responses:
+        if message or options.reads_responses:
             receive = partial(receive_message, socket)
-            backend = await receive_expected(plan, session, receive) or backend
-        yield SessionResponse(101, backend, partial(listen, socket, plan.timeout_s), pings=True)
+            backend = await receive_expected(options, session, receive) or backend
+        yield SessionResponse(101, backend, partial(listen, socket, options.timeout_s), pings=True)
 
 
 @asynccontextmanager
 async def open_socket(
-    plan: DrillOptions, trust: ssl.SSLContext, url: httpx.URL, session: DrillSession, path: str
+    options: DrillOptions,
+    tls_context: ssl.SSLContext,
+    url: httpx.URL,
+    session: DrillSession,
+    path: str,
 ) -> AsyncIterator[Any]:
-    """Yield a WebSocket of `trio_websocket`, and keep the cookies of its handshake."""
-    host = plan.destination or plan.host or f"{in_brackets(url.host)}:{port_of(url)}"
+    """Yield a WebSocket of `trio_websocket`, and store the cookies of its handshake."""
+    host = options.destination or options.host or f"{in_brackets(url.host)}:{port_of(url)}"
     path = filled(path.encode(), session).decode()
-    fields = _fields(plan, session)
-    if url.username and plan.connect is None:
-        fields.setdefault("Authorization", basic_login(*plan.login(url)))
+    fields = _fields(options, session)
+    # With `--connect`, the login is for the forward proxy, and `open_stream` sends it.
+    if url.username and options.connect is None:
+        fields.setdefault("Authorization", basic_login(*options.login(url)))
     async with (
-        open_stream(plan, trust, url, session) as stream,
-        websocket_over(stream, host, path, fields=fields, timeout_s=plan.timeout_s) as socket,
+        open_stream(options, tls_context, url, session) as stream,
+        websocket_over(stream, host, path, fields=fields, timeout_s=options.timeout_s) as socket,
     ):
         session.jar.keep(answered(socket, "set-cookie"), time.time())
         yield socket
@@ -152,20 +173,24 @@ async def receive_message(socket: Any) -> bytes:
 async def listen(
     socket: Any, timeout_s: float, seconds: float, replies: Mapping[str, str] | None = None
 ) -> None:
-    """Receive messages for a while, then ping to detect a peer that died without closing."""
+    """Keep a WebSocket open for `seconds`, then ping to detect a peer that died without closing.
 
-    async def take_messages() -> None:
+    Messages that arrive meanwhile are discarded, but those in `replies` are answered with its
+    values. Raises `PingTimeoutError` if the pong takes longer than `timeout_s`.
+    """
+
+    async def drain_messages() -> None:
         while True:  # Unread messages would hold up the answer to the ping.
             message = await socket.get_message()
             if replies and isinstance(message, str) and message in replies:
                 await socket.send_message(replies[message])
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(take_messages)
+        nursery.start_soon(drain_messages)
         await trio.sleep(seconds)
         sent_at = trio.current_time()
-        with trio.move_on_after(timeout_s) as waiting:
+        with trio.move_on_after(timeout_s) as timeout_scope:
             await socket.ping()
-        if waiting.cancelled_caught:
+        if timeout_scope.cancelled_caught:
             raise PingTimeoutError(sent_at)
         nursery.cancel_scope.cancel()
