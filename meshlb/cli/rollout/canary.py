@@ -1,7 +1,8 @@
-"""A canary: one pool of a split gets a growing share of the new sessions, and is watched.
+"""A canary release: one pool gets a growing share of the new sessions, and is watched.
 
-With `--steps 5,50,100`, the pool gets 5 %, then 50 %, then all new sessions. If a step fails, its
-weight becomes 0, provided that another pool of the split can take the sessions.
+The pool is part of a split, by which a route divides new sessions between pools by weight. With
+`--steps 5,50,100`, the pool gets 5 %, then 50 %, then all new sessions. If a step fails, its weight
+becomes 0, provided that another pool of the split can take the sessions.
 """
 
 from collections.abc import Sequence
@@ -22,16 +23,19 @@ from meshlb.views import SplitPoolView, SplitView
 
 
 def split_of(cluster: RolloutCluster, canary: str) -> tuple[str, dict[str, SplitPoolView]]:
-    """Return the name and the pools of the one split that has the pool `canary`."""
+    """Return the name of the one split that has the pool `canary`, and its pools by name."""
     splits = decode_each(SplitView, cluster.send("GET", "/v1/splits")["splits"])
-    pools = {each.name: {pool.name: pool for pool in each.pools} for each in splits if each.routes}
-    found = [name for name in pools if canary in pools[name]]
-    if len(found) != 1:
+    # A split without routes is no longer in use.
+    pools_by_split = {
+        split.name: {pool.name: pool for pool in split.pools} for split in splits if split.routes
+    }
+    matches = [name for name in pools_by_split if canary in pools_by_split[name]]
+    if len(matches) != 1:
         raise CommandUsageError(
             f"expected a pool of exactly one split after --canary, but {canary!r} is in"
-            f" {len(found)}; the node has: {', '.join(pools) or 'no route with `split`'}"
+            f" {len(matches)}; the node has: {', '.join(pools_by_split) or 'no route with `split`'}"
         )
-    return found[0], pools[found[0]]
+    return matches[0], pools_by_split[matches[0]]
 
 
 class CanaryRelease:
@@ -53,19 +57,24 @@ class CanaryRelease:
         self._progress = journal.progress
         self._narrator = narrator
         self._steps = {f"{pool} at {percent} %": percent for percent in percents}
+        """The canary's share in each step, by the step's name."""
         self._split, pools = split_of(cluster, pool)
-        self._weights = {name: each.weight for name, each in pools.items()}
-        others = {name: weight for name, weight in self._weights.items() if name != pool}
+        self._weights = {name: split_pool.weight for name, split_pool in pools.items()}
+        """The weights that the split should have now, unless somebody else has changed it."""
+
+        other_weights = {name: weight for name, weight in self._weights.items() if name != pool}
         progress = self._progress
         if not self._weights[pool] and not progress.failure:
-            progress.done = []  # Somebody has rolled it back meanwhile.
-        if progress.weights.keys() != others.keys():
-            progress.weights = others
+            # If an interrupted run had passed steps, somebody has rolled them back since.
+            progress.done = []
+        # Record the other pools' initial weights, for a rollback. A resumed run has them already.
+        if progress.weights.keys() != other_weights.keys():
+            progress.weights = other_weights
 
     def plan(self) -> list[str]:
         """Return the remaining steps, or raise `RolloutStopError` if they cannot start."""
         if self._progress.failure:
-            return []
+            return []  # An interrupted run has failed, and only its rollback is left.
         if not self._has_way_back():
             reason = f"no pool next to {self._pool} takes new sessions, so there is no way back"
             raise RolloutStopError("stopped", f"{reason}; see `meshlb split`")
@@ -75,10 +84,14 @@ class CanaryRelease:
         return [step for step in self._steps if step not in self._progress.done]
 
     def run(self) -> str:
-        """Raise the canary to its last step, and return a summary for the user."""
+        """Raise the canary to its last step, and return a summary for the user.
+
+        Raises:
+            BadReleaseError: a step has failed; the canary was rolled back as far as possible.
+        """
         progress = self._progress
         step = self._pool
-        move = True
+        move_sessions = True
         try:
             steps = self.plan()
             serving = self._in_service() if steps else []
@@ -92,51 +105,69 @@ class CanaryRelease:
         except BadReleaseError as error:
             self._narrator.step(step, error.outcome, str(error))
             progress.failure = [error.outcome, f"{step}: {error}"]
-            move = not isinstance(error, ScarceTrafficError)
-        left = self._roll_back(move=move) if progress.failure else ""
-        progress.plan = ""
+            # Too little traffic is no fault, so the canary may then keep its sessions.
+            move_sessions = not isinstance(error, ScarceTrafficError)
+
+        rollback_result = self._roll_back(move=move_sessions) if progress.failure else ""
+        progress.plan = ""  # Mark the rollout as ended.
         if progress.failure:
-            raise BadReleaseError(progress.failure[0], f"{progress.failure[1]}; {left}")
+            outcome = progress.failure[0]
+            raise BadReleaseError(outcome, f"{progress.failure[1]}; {rollback_result}")
         return f"pool {self._pool} gets {max(self._steps.values())} % of the new sessions"
 
     def _in_service(self) -> list[str]:
+        """Return the canary's backends that are meant to get new sessions."""
         backends = self._cluster.backends(self._pool).items()
         return [
-            name for name, each in backends if override_state(each) == "up" and not is_spare(each)
+            name
+            for name, backend in backends
+            if override_state(backend) == "up" and not is_spare(backend)
         ]
 
     def _has_way_back(self) -> bool:
+        """Return whether another pool of the split could take over the sessions."""
         pools = self._pools()
-        return any(w and pools[name].is_available for name, w in self._progress.weights.items())
+        return any(
+            weight and pools[name].is_available for name, weight in self._progress.weights.items()
+        )
 
     def _pools(self) -> dict[str, SplitPoolView]:
         """Return the pools of the split; stop if somebody else has changed their weights."""
         _, pools = split_of(self._cluster, self._pool)
-        if {name: each.weight for name, each in pools.items()} != self._weights:
+        if {name: pool.weight for name, pool in pools.items()} != self._weights:
             raise RolloutStopError("stopped", f"somebody else has changed split {self._split}")
         return pools
 
     def _raise_to(self, step: str, healthy: Sequence[str]) -> str:
+        """Give the canary the share of `step`, and watch it until it passes.
+
+        `healthy` names the canary's backends that passed their health checks at the start. The
+        result is a sentence with the measured figures.
+        """
         percent = self._steps[step]
         others = self._progress.weights
-        meter, total = Meter(self._cluster, [self._pool, *others]), sum(others.values())
+        meter = Meter(self._cluster, [self._pool, *others])
+        total = sum(others.values())
+        # The other pools share the rest in their initial proportions; `-(-a // b)` rounds up.
         rest = {name: -(-(100 - percent) * weight // total) for name, weight in others.items()}
         self._set({**rest, self._pool: percent}, move=False)
 
-        def tend(lacks_traffic: bool) -> bool:
+        def on_poll(lacks_traffic: bool) -> bool:
+            """Fail if the canary has become unhealthy; never ask to prolong the step."""
             if not self._pools()[self._pool].is_available:
                 raise BadReleaseError("failed", "none of its backends is up")
-            for name, each in self._cluster.backends(self._pool).items():
-                if name in healthy and is_failing(each):
-                    reason = f"the health checks of {name} fail: {each.reason}"
+            for name, backend in self._cluster.backends(self._pool).items():
+                if name in healthy and is_failing(backend):
+                    reason = f"the health checks of {name} fail: {backend.reason}"
                     raise BadReleaseError("failed", reason)
             return False
 
         new = [(self._pool, name) for name in self._cluster.backends(self._pool)]
         old = [(pool, name) for pool in others for name in self._cluster.backends(pool)]
-        return self._watch.judge(step, meter, new=new, old=old, tend=tend).found
+        return self._watch.judge(step, meter, new=new, old=old, tend=on_poll).found
 
     def _roll_back(self, *, move: bool) -> str:
+        """Give the canary weight 0, and describe the result; `move` also moves its sessions."""
         if not self._has_way_back():
             return "it was not rolled back, as no other pool takes sessions"
         self._set({**self._progress.weights, self._pool: 0}, move=move)
@@ -145,9 +176,11 @@ class CanaryRelease:
         return "it was rolled back, and its sessions move at their next request"
 
     def _set(self, weights: dict[str, int], *, move: bool) -> None:
-        self._pools()
-        self._journal.save()
+        self._pools()  # This raises if somebody else has changed the split.
+        self._journal.save()  # This raises if another rollout has taken over.
         body = {"weights": weights, "move": move}
         self._cluster.send("PUT", f"/v1/splits/{in_path(self._split)}", body=body)
         self._weights = weights
-        self._narrator.say("split " + " ".join(f"{name}={w}" for name, w in weights.items()))
+        self._narrator.say(
+            "split " + " ".join(f"{name}={weight}" for name, weight in weights.items())
+        )

@@ -1,6 +1,7 @@
-"""The cluster as a rollout sees it, through whichever of the given nodes answers.
+"""A rollout's access to the cluster, through whichever of the given admin APIs answers.
 
-A rollout needs figures from every node, except those in `--ignore` or that a majority finds dead.
+A rollout needs figures from every node. It goes on without a node only if `--ignore` names it, or
+if the node is dead in the view of a node that has the majority.
 """
 
 import time
@@ -27,19 +28,22 @@ class RolloutCluster:
         self, clients: Sequence[AdminClient], narrator: Narrator, *, ignored: Sequence[str]
     ) -> None:
         self.client = clients[0]
+        """The client of the node that has answered last; it is tried first."""
         self._clients = clients
         self._narrator = narrator
         self._ignored = set(ignored)
-        self._retry_for_s = 0.0  # A wrong address fails at once.
+        self._retry_for_s = 0.0
+        """How long to retry. It is 0 until a node has answered, so a wrong address fails fast."""
 
-    def send(self, method: str, path: str, **more: Any) -> Any:
+    def send(self, method: str, path: str, **options: Any) -> Any:
         """Send a request; while it gets no answer, retry at each node in turn."""
         deadline = time.monotonic() + self._retry_for_s
         while True:
             for client in dict.fromkeys((self.client, *self._clients)):
                 try:
-                    answer = client.send(method, path, **more)
+                    answer = client.send(method, path, **options)
                 except NodeRefusedError as refusal:
+                    # Try the next node only if this one gave no response (no code), or is starting.
                     if refusal.code not in ("", "not_ready"):
                         raise
                     failure = refusal
@@ -54,59 +58,80 @@ class RolloutCluster:
 
     def backends(self, pool: str) -> dict[str, BackendView]:
         """Return the backends of a pool by their names."""
-        return {each.name: with_facts(each) for each in self.pool(pool).backends}
+        return {backend.name: with_facts(backend) for backend in self.pool(pool).backends}
 
     def pool(self, pool: str) -> PoolView:
         """Return a pool as it is now."""
-        for known in decode_each(PoolView, self.send("GET", "/v1/pools")["pools"]):
-            if known.name == pool:
-                return known
+        for pool_view in decode_each(PoolView, self.send("GET", "/v1/pools")["pools"]):
+            if pool_view.name == pool:
+                return pool_view
         raise RolloutStopError("stopped", f"there is no pool {pool!r}; see `meshlb pools`")
 
     def remainder(self, pool: str, backend: str) -> RemainderView:
-        """Return what still uses a backend, without waiting for dead or ignored nodes."""
+        """Return the requests, tunnels and pins that the nodes still have at a backend.
+
+        Dead and ignored nodes do not keep the backend from counting as empty.
+        """
         path = f"{backend_path(pool, backend)}/remainder"
-        left = decode(RemainderView, self.send("GET", path))
-        if excused := self._excused(left.missing):
-            return decode(RemainderView, self.send("GET", path, ignore=",".join(excused)))
-        return left
+        remainder = decode(RemainderView, self.send("GET", path))
+        if skipped := self._excused(remainder.missing):
+            return decode(RemainderView, self.send("GET", path, ignore=",".join(skipped)))
+        return remainder
 
     def faults(self, pool: str, backend: str) -> tuple[dict[str, str], str]:
-        """Have all nodes probe a backend; return its faults by node, and the missing nodes."""
+        """Have all nodes run a backend's health check now.
+
+        Returns:
+            The error of each node where it fails, and a sentence about the nodes that have not
+                answered (empty if all have).
+        """
         path = f"{backend_path(pool, backend)}/probe"
         ignored = ",".join(self._ignored)
         answer = self.send("POST", path, ignore=ignored, timeout_s=PROBE_TIMEOUT_S)
-        # A backend that has been down stays so until `rise` regular probes have passed.
+        # A backend that has been down stays down until `health.rise` regular checks have passed.
         states = self.remainder(pool, backend).nodes
         faults = {node.name: "still down" for node in states if node.state == "down"}
         faults |= {node: fault for node, fault in answer["nodes"].items() if fault}
         return faults, self._awaited(answer["missing"])
 
     def results(self, pool: str) -> tuple[dict[str, dict[str, Tally]], str]:
-        """Return the counts by node and backend, and which nodes are missing from them."""
+        """Return the cumulative counts of a pool's traffic.
+
+        Returns:
+            The counts by node and backend, and a sentence about the nodes that have not answered
+                (empty if all have).
+        """
         answer = self.send("GET", f"/v1/pools/{in_path(pool)}/results")
         counts = {
             node: {
-                name: Tally(*(each.get(f, 0) for f in Tally._fields))
-                for name, each in known.items()
+                name: Tally(*(fields.get(field, 0) for field in Tally._fields))
+                for name, fields in backends.items()
             }
-            for node, known in answer["nodes"].items()
+            for node, backends in answer["nodes"].items()
         }
         return counts, self._awaited(answer["missing"])
 
     def _awaited(self, missing: Mapping[str, str]) -> str:
-        excused = self._excused(missing)
-        return unknown_at({node: why for node, why in missing.items() if node not in excused})
+        """Describe the `missing` nodes that the rollout cannot do without; empty if none."""
+        skipped = self._excused(missing)
+        return unknown_at({node: why for node, why in missing.items() if node not in skipped})
 
     def _excused(self, missing: Mapping[str, str]) -> set[str]:
-        """Return those of the missing nodes that are ignored, or that a majority finds dead."""
-        excused = missing.keys() & self._ignored
-        if missing.keys() - excused and decode(StatusView, self.send("GET", "/v1/status")).quorate:
+        """Return the nodes in `missing` that the rollout can do without, and warn of each.
+
+        `missing` maps each node that has not answered to the reason.
+        """
+        skipped = missing.keys() & self._ignored
+        # Believe that a node is dead only with the majority (`quorate`): a minority may just be cut
+        # off from it.
+        if missing.keys() - skipped and decode(StatusView, self.send("GET", "/v1/status")).quorate:
             members = decode_each(MemberView, self.send("GET", "/v1/members")["members"])
-            excused |= missing.keys() & {m.name for m in members if m.state == "dead"}
-        for node in sorted(excused):
+            skipped |= missing.keys() & {
+                member.name for member in members if member.state == "dead"
+            }
+        for node in sorted(skipped):
             self._narrator.warn(f"node {node} was left out, as {missing[node]}")
-        return excused
+        return skipped
 
 
 def unknown_at(missing: Mapping[str, str]) -> str:
@@ -115,12 +140,15 @@ def unknown_at(missing: Mapping[str, str]) -> str:
 
 
 def override_state(backend: BackendView) -> str:
-    """Return the state that an operator or a rollout has set for a backend."""
+    """Return the state that a command has set: "up", "draining" or "maintenance"."""
     return str(backend.order.state) if backend.order else "up"
 
 
 def is_failing(backend: BackendView) -> bool:
-    """Return whether a backend fails its health checks, even if panic mode keeps it in use."""
+    """Return whether a backend fails its health checks, even if panic mode keeps it in use.
+
+    In panic mode, a pool with too few healthy backends uses the failing ones too.
+    """
     return backend.state == "down" or backend.in_panic
 
 

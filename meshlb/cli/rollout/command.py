@@ -1,4 +1,4 @@
-"""The command `meshlb rollout`: its options, and how it ends."""
+"""The command `meshlb rollout`: its options, its report and its exit code."""
 
 import signal
 from collections.abc import Sequence
@@ -24,17 +24,25 @@ DEFAULTS: Final = {
     "observe": 30.0,
     "timeout": 300.0,
 }
+"""The defaults of options; durations are in seconds.
+
+They are not given to click, so that `_check` can tell which options the user has set.
+"""
 
 ONLY_ROLLING: Final = ("pool", "rollback", "drain", "move", "command_timeout")
+"""The options that go with `--deploy`, but not with `--canary`."""
 
 
 def _percents(ctx: click.Context, param: click.Parameter, given: str | None) -> list[int] | None:
     if given is None:
         return None
-    found = [whole_number(each.strip(), at_least=1, at_most=100) or 0 for each in given.split(",")]
-    if not all(found) or found != sorted(set(found)):
+    # An invalid number becomes 0, which is refused below.
+    percents = [
+        whole_number(word.strip(), at_least=1, at_most=100) or 0 for word in given.split(",")
+    ]
+    if not all(percents) or percents != sorted(set(percents)):
         raise click.BadParameter("expected rising percentages from 1 to 100, such as 5,50,100")
-    return found
+    return percents
 
 
 @click.command()
@@ -142,52 +150,70 @@ def rollout(clients: Sequence[AdminClient], as_json: bool, html: Path | None, **
     _check(given)
     options = given | {name: value for name, value in DEFAULTS.items() if given[name] is None}
     report = RolloutReport(title="Rollout", options=_method(options))
+    # Write a first report now, so that a rollout that is killed does not leave the report of an
+    # earlier one behind. That does not apply to a pipe or a device.
     if html is not None and (html.is_file() or not html.exists()):
-        _write(html, report)  # A rollout that is killed must not leave an earlier one's report.
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler)
+        _write(html, report)
+    # Treat these signals like Ctrl-C, unless they are ignored, as under nohup.
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) is not signal.SIG_IGN:
+            signal.signal(signal_number, signal.default_int_handler)
+
     try:
         report.reason = conduct(clients, Narrator(report, to_stderr=as_json), options)
         report.outcome = "planned" if options["dry_run"] else "passed"
     except RolloutStopError as stop:
-        report.outcome, report.reason = stop.outcome, str(stop)
+        report.outcome = stop.outcome
+        report.reason = str(stop)
     except NodeRefusedError as refusal:
         report.outcome = "stopped"
         report.reason = refusal.message
     except KeyboardInterrupt:
         report.outcome = "interrupted"
+
+    # An admin address may contain a password, which must not end up in the report.
     for client in clients:
         report.reason = report.reason.replace(client.address, public(client.address))
-    code = EXIT_CODES[report.outcome]
+    exit_code = EXIT_CODES[report.outcome]
     try:
         if html is not None:
             _write(html, report)
     finally:
         if as_json:
             show_json(asdict(report))
-        if code or not as_json:
-            (print_error if code else echo)(f"{report.outcome}: {report.reason}")
-    return code
+        if exit_code:
+            print_error(f"{report.outcome}: {report.reason}")
+        elif not as_json:
+            echo(f"{report.outcome}: {report.reason}")
+    return exit_code
 
 
 def _check(given: dict[str, Any]) -> None:
+    """Refuse options that do not go together."""
     if bool((given["deploy"] or "").strip()) == bool(given["canary"]):
         raise CommandUsageError("give either --deploy COMMAND or --canary POOL")
     if given["canary"] and given["backends"]:
         raise CommandUsageError("--canary is for a whole pool; name no BACKEND")
-    form, foreign = ("--deploy", ONLY_ROLLING) if given["canary"] else ("--canary", ("steps",))
-    for name in foreign:
+    misplaced: tuple[str, ...]
+    if given["canary"]:
+        other_form = "--deploy"
+        misplaced = ONLY_ROLLING
+    else:
+        other_form = "--canary"
+        misplaced = ("steps",)
+    for name in misplaced:
         if given[name] is not None:
-            raise CommandUsageError(f"--{name.replace('_', '-')} is only of use with {form}")
+            raise CommandUsageError(f"--{name.replace('_', '-')} is only of use with {other_form}")
 
 
 def _method(options: dict[str, Any]) -> dict[str, str]:
-    """Return the limits for the report."""
+    """Return the thresholds and times in use, as text by option, for the report."""
     units = {"min_requests": "", "max_errors": " %", "max_refusals": " %", "max_slowdown": " times"}
-    times = ("observe", "timeout", *(() if options["canary"] else ("drain", "move")))
-    units |= dict.fromkeys(times, " s")
-    return {f"--{name.replace('_', '-')}": f"{options[name]:g}{u}" for name, u in units.items()}
+    durations = ("observe", "timeout", *(() if options["canary"] else ("drain", "move")))
+    units |= dict.fromkeys(durations, " s")
+    return {
+        f"--{name.replace('_', '-')}": f"{options[name]:g}{unit}" for name, unit in units.items()
+    }
 
 
 def _write(path: Path, report: "RolloutReport") -> None:

@@ -1,4 +1,7 @@
-"""Puts the parts of a rollout together, and decides whether it continues an earlier one."""
+"""Puts the parts of a rollout together, and runs it.
+
+If the same command line was interrupted before, the rollout continues from the saved progress.
+"""
 
 import zlib
 from collections.abc import Mapping, Sequence
@@ -21,37 +24,47 @@ from meshlb.monitoring.facts.rollout_record import RolloutProgress
 def conduct(clients: Sequence[AdminClient], narrator: Narrator, options: Mapping[str, Any]) -> str:
     """Carry out a rollout and return a summary; raise `RolloutStopError` unless it passes."""
     cluster = RolloutCluster(clients, narrator, ignored=options["ignore"])
-    cluster.send("GET", "/healthz")
+    cluster.send("GET", "/healthz")  # This sets `cluster.client` to a node that answers.
     if pool := options["canary"]:
-        pools = [pool, *(split_of(cluster, pool)[1].keys() - {pool})]
+        # A canary changes the weights of all pools of its split, so it locks them all.
+        _, split_pools = split_of(cluster, pool)
+        pools = [pool, *(split_pools.keys() - {pool})]
     else:
-        named = next(iter(options["backends"]), None)
-        pools = [pool := the_pool(cluster.client, options["pool"], backend=named)]
+        first_backend = next(iter(options["backends"]), None)
+        pool = the_pool(cluster.client, options["pool"], backend=first_backend)
+        pools = [pool]
     narrator.report.title = f"{'Canary' if options['canary'] else 'Deployment'} of pool {pool}"
+
+    # Item 1 of the results describes the nodes that have not answered. They get a second chance.
     if cluster.results(pool)[1] and (missing := cluster.results(pool)[1]):
         raise RolloutStopError("unknown", f"{missing}; --ignore NODE does without it")
+
     journal = Journal(cluster, pools, narrator)
-    asked = ascii([options["deploy"], *options["backends"], *options["steps"]])
-    plan = f"{zlib.crc32(asked.encode()):x}"
+    command_line = ascii([options["deploy"], *options["backends"], *options["steps"]])
+    checksum = f"{zlib.crc32(command_line.encode()):x}"
     earlier = journal.progress
-    if earlier.plan == plan and not options["restart"]:
-        what = "rollback" if earlier.failure else "rollout"
-        narrator.say(f"continuing an interrupted {what}; --restart would begin again")
+    if earlier.plan == checksum and not options["restart"]:
+        activity = "rollback" if earlier.failure else "rollout"
+        narrator.say(f"continuing an interrupted {activity}; --restart would begin again")
     else:
-        journal.progress = RolloutProgress(plan=plan, held=earlier.held, script=earlier.script)
-    form = _form(cluster, pool, journal, narrator, options)
-    steps = form.plan()
+        # Start afresh, but remember which backends the earlier rollout has taken out of service
+        # (`held`), and which of its commands may still be running (`script`).
+        journal.progress = RolloutProgress(plan=checksum, held=earlier.held, script=earlier.script)
+
+    rollout = _form(cluster, pool, journal, narrator, options)
+    steps = rollout.plan()
     for step in journal.progress.done:
         narrator.step(step, "done", "before the interruption")
     if options["dry_run"]:
         for number, step in enumerate(steps, 1):
             narrator.step(step, "planned", f"step {number} of {len(steps)}")
         return "this was a dry run, and nothing was changed"
+
     with journal.locked():
         try:
-            return form.run()
+            return rollout.run()
         finally:
-            if journal.progress.plan:
+            if journal.progress.plan:  # A rollout clears this when it has ended.
                 out = "".join(f"{name} is out of service; " for name in journal.progress.held)
                 narrator.warn(f"{out}nothing watches the release until you repeat this command")
 
@@ -63,6 +76,7 @@ def _form(
     narrator: Narrator,
     options: Mapping[str, Any],
 ) -> CanaryRelease | RollingDeployment:
+    """Return the canary release or the rolling deployment that `options` ask for."""
     errors_max = options["max_errors"] / 100
     timeout_s = options["timeout"]
     limits = Thresholds(

@@ -1,8 +1,9 @@
 """Keeps the progress of a rollout in the cluster, so that any machine can continue it.
 
-Each pool's record is also a lock against a second rollout. Its owner rewrites it every few seconds.
-Another command takes over only if the owner's process has ended, or the record has not changed for
-`LEASE_S`, so no clocks are compared.
+The nodes store one record for each pool, which is also a lock against a second rollout. The command
+that owns a record rewrites it every few seconds. Another command takes over only if it sees that
+the owner's process has ended, or that the record has not changed for `LEASE_S`. So the clocks of
+different machines are never compared.
 """
 
 import os
@@ -21,18 +22,30 @@ from meshlb.cli.rollout.report import Narrator, RolloutStopError
 from meshlb.monitoring.facts.rollout_record import LEASE_S, RENEW_S, progress_in
 
 NAMES_BYTES_MAX: Final = 1_300
-"""The limit on a packed record with all backends' names, which leaves room for its other fields."""
+"""The most bytes of a packed record that has nothing but the names of all backends.
+
+The limit leaves space for the record's other fields.
+"""
 
 
 def process_name(pid: int) -> str:
-    """Return a globally unique name, `BOOT-PIDNS-UID PID START`; "" if the process has ended."""
+    """Return a globally unique name for a process; "" if it has ended.
+
+    The name is `BOOT-PIDNS-UID PID START`. Its first word says where the pid is valid: the boot id,
+    the pid namespace and the user. The start time tells a reused pid apart.
+    """
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
-        status = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        space = f"{boot}-{os.stat('/proc/self/ns/pid').st_ino}-{os.getuid()}"
+        # These are the fields after the program's name, which may itself contain spaces.
+        stat_fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        scope = f"{boot}-{os.stat('/proc/self/ns/pid').st_ino}-{os.getuid()}"
     except OSError:
         return ""
-    return "" if status[0] == "Z" else f"{space} {pid} {status[19]}"
+    state = stat_fields[0]
+    if state == "Z":  # A zombie has ended.
+        return ""
+    start_time = stat_fields[19]
+    return f"{scope} {pid} {start_time}"
 
 
 def is_running(name: str) -> bool | None:
@@ -40,8 +53,9 @@ def is_running(name: str) -> bool | None:
     if not name:
         return False
     if name.split()[:1] != process_name(os.getpid()).split()[:1]:
-        return None
-    return process_name(int(name.split()[1])) == name
+        return None  # Its boot id, pid namespace or user differs from this process's.
+    pid = int(name.split()[1])
+    return process_name(pid) == name
 
 
 class Journal:
@@ -51,29 +65,35 @@ class Journal:
         """Read the progress from the first pool's record; other pools' records are only locks.
 
         Raises:
-            RolloutStopError: another rollout of one of them is running.
+            RolloutStopError: another rollout of one of the pools is running.
         """
         self._cluster = cluster
         self._narrator = narrator
         self._pool = pools[0]
         self._owner = secrets.token_hex(8)
         self._lock = threading.Lock()
+        """Keeps the writes of `save` and of the renewing thread apart."""
         records = {pool: self._abandoned(pool) for pool in sorted(pools)}
         self._revisions = {pool: record["revision"] for pool, record in records.items()}
+        """A node lets a new owner write a record only if it still has this revision."""
         self._all = {pool: progress_in(record) for pool, record in records.items()}
         self._saved: dict[str, str] = {}
+        """The packed progress of each pool at the last `save`, which renewals write again."""
         self.progress = self._all[self._pool]
 
     def _abandoned(self, pool: str) -> Any:
+        """Return a pool's record, after making sure that no running command owns it."""
         record = self._cluster.send("GET", _path(pool))
-        runs = is_running(progress_in(record).process)
-        if runs is None:
+        is_owner_running = is_running(progress_in(record).process)
+        if (
+            is_owner_running is None
+        ):  # The process cannot be seen from here, so watch for a renewal.
             self._narrator.say(f"checking whether an earlier rollout of pool {pool} still runs")
             deadline = time.monotonic() + LEASE_S
-            while not runs and time.monotonic() < deadline:
+            while not is_owner_running and time.monotonic() < deadline:
                 time.sleep(POLL_S)
-                runs = self._cluster.send("GET", _path(pool)) != record
-        if runs:
+                is_owner_running = self._cluster.send("GET", _path(pool)) != record
+        if is_owner_running:
             reason = f"another rollout of pool {pool} is running; wait for it, or interrupt it"
             raise RolloutStopError("stopped", reason)
         return record
@@ -81,12 +101,12 @@ class Journal:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Hold the pools' locks during the block, and renew them in a thread."""
-        self._all[self._pool] = self.progress
+        self._all[self._pool] = self.progress  # The caller may have replaced `progress`.
         ended = threading.Event()
 
         def renew() -> None:
             while not ended.wait(RENEW_S):
-                with suppress(NodeRefusedError):  # The next `save` meets the same error.
+                with suppress(NodeRefusedError):  # A persistent error shows at the next `save`.
                     self._write()
 
         try:
@@ -99,12 +119,16 @@ class Journal:
                 self._sign("")
 
     def _sign(self, process: str) -> None:
+        """Save `process` as the holder of all locks; an empty name releases them."""
         for progress in self._all.values():
             progress.process = process
         self.save()
 
     def save(self) -> None:
-        """Write the progress. Call it before each change: it fails if the lock has been lost."""
+        """Write the progress; this fails if another rollout has taken over the lock.
+
+        So call it before each change to the cluster.
+        """
         self._saved = {pool: progress.pack() for pool, progress in self._all.items()}
         self._write()
 

@@ -1,7 +1,7 @@
 """Decides where a drained backend's sessions go in a rollout, so that few have to move again.
 
-Suppose web1 is *done* (it has the new release), web2 is being emptied, and web3 is next. Sessions
-that went to web3 would soon move again, so web1 gets as many as `LOAD_MAX` allows.
+Suppose web1 already has the new release, web2 is being emptied, and web3 is next. Sessions that
+went to web3 would soon move again, so web1 gets as many as `LOAD_MAX` allows.
 """
 
 import math
@@ -22,44 +22,49 @@ class TargetBackend(NamedTuple):
 
     weight: int
     pins: int
+    """The number of sessions that it has."""
 
 
 def destinations(
     moving: int, targets: Mapping[str, TargetBackend], done: Collection[str]
 ) -> dict[str, int]:
-    """Return weights that spread `moving` sessions, preferring the updated backends in `done`.
+    """Return weights that spread `moving` sessions, preferring the backends in `done`.
 
-    Only the sessions that would overload these go to the other `targets`.
+    Those already have the new release. Only the sessions that would overload them go to the other
+    `targets`.
     """
     moving = max(1, moving)
-    fair = (moving + sum(each.pins for each in targets.values())) / sum(
-        each.weight for each in targets.values()
+    total_pins = moving + sum(backend.pins for backend in targets.values())
+    total_weight = sum(backend.weight for backend in targets.values())
+    fair_pins_per_weight = total_pins / total_weight
+
+    updated = {name: target for name, target in targets.items() if name in done}
+    not_updated = {name: target for name, target in targets.items() if name not in done}
+    capacity = sum(
+        max(0, math.ceil(LOAD_MAX * fair_pins_per_weight * backend.weight) - backend.pins)
+        for backend in updated.values()
     )
-    first = {name: target for name, target in targets.items() if name in done}
-    rest = {name: target for name, target in targets.items() if name not in done}
-    room = sum(
-        max(0, math.ceil(LOAD_MAX * fair * each.weight) - each.pins) for each in first.values()
-    )
-    return scaled(_fill(first, min(moving, room)) | _fill(rest, moving - room))
+    return scaled(_fill(updated, min(moving, capacity)) | _fill(not_updated, moving - capacity))
 
 
 def scaled(parts: Mapping[str, float]) -> dict[str, int]:
-    """Return the largest `parts` as weights that a move accepts."""
+    """Scale each backend's part of the sessions to a weight; keep only the largest parts."""
     total = sum(parts.values()) or 1
     largest = sorted(parts, key=lambda name: -parts[name])[:TARGETS_MAX]
     return {name: round(WEIGHT_MAX * parts[name] / total) for name in largest}
 
 
 def _fill(targets: Mapping[str, TargetBackend], count: int) -> dict[str, float]:
-    """Divide `count` sessions so that the emptiest backends end up level."""
+    """Divide `count` sessions so that the emptiest backends end up level, for their weights."""
     while targets and count > 0:
-        pins = sum(each.pins for each in targets.values())
-        weight = sum(each.weight for each in targets.values())
+        total_pins = sum(backend.pins for backend in targets.values())
+        total_weight = sum(backend.weight for backend in targets.values())
         parts = {
-            name: (count + pins) * each.weight / weight - each.pins
-            for name, each in targets.items()
+            name: (count + total_pins) * backend.weight / total_weight - backend.pins
+            for name, backend in targets.items()
         }
         if min(parts.values()) > 0:
             return parts
+        # Some backends are at or above that level already, so divide again without them.
         targets = {name: target for name, target in targets.items() if parts[name] > 0}
     return {}

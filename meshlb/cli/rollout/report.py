@@ -1,4 +1,4 @@
-"""What a rollout has done and found: its lines of progress, its JSON, and its page.
+"""Reports what a rollout has done and found: as lines of progress, as JSON, and as an HTML page.
 
 None of them has the arguments or the output of the user's commands, which may hold secrets.
 """
@@ -25,9 +25,10 @@ EXIT_CODES: Final = {
     "unknown": 4,
     "interrupted": INTERRUPTED,
 }
+"""The exit code for each outcome; "unknown" means that a node has not answered."""
 
 PRINT_EVERY_S: Final = 5.0
-"""How often a wait prints what it waits for."""
+"""How often to print what the rollout is waiting for."""
 
 
 class RolloutStopError(Exception):
@@ -42,13 +43,16 @@ class BadReleaseError(RolloutStopError):
     """The release has not passed, and has to be taken out of service."""
 
     def __init__(self, outcome: str, reason: str, *, backend: str = "") -> None:
-        """`backend`, if given, names the backend at fault, which may be of an earlier step."""
+        """Name in `backend` the one at fault, if known; it may have passed an earlier step."""
         super().__init__(outcome, reason)
         self.backend = backend
 
 
 class ScarceTrafficError(BadReleaseError):
-    """A step has shown no fault, but had too little traffic. No user is moved back for that."""
+    """A step has shown no fault, but had too little traffic to pass.
+
+    Sessions that are already on the new release are not moved back for this.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +62,7 @@ class RolloutStep:
     name: str
     result: str
     found: str
+    """The figures or the reason behind the result, as a sentence."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -70,6 +75,7 @@ class RolloutReport:
     reason: str = "the rollout has not finished"
     steps: list[RolloutStep] = field(default_factory=list)
     moved: int = 0
+    """The number of sessions that have moved to other backends."""
     warnings: list[str] = field(default_factory=list)
     events: list[dict[str, str]] = field(default_factory=list)
     started_at: str = field(default_factory=lambda: iso_time(time.time()))
@@ -77,7 +83,7 @@ class RolloutReport:
 
 
 class Narrator:
-    """Prints what happens, and adds it to `report`."""
+    """Prints the progress of a rollout, and records it in `report`."""
 
     def __init__(self, report: RolloutReport, *, to_stderr: bool) -> None:
         self.report = report
@@ -115,20 +121,21 @@ def page(report: RolloutReport) -> str:
     """Return the report as one HTML page."""
     colours = {"passed": "good", "failed": "bad", "inconclusive": "bad"}
     steps = [
-        (tag("b", each.result, class_=colours.get(each.result, "soft")), each.name, each.found)
-        for each in report.steps
+        (tag("b", step.result, class_=colours.get(step.result, "soft")), step.name, step.found)
+        for step in report.steps
     ]
-    events = [(each["at"][11:19], each["text"]) for each in report.events]
+    # The timestamps are ISO 8601: [:10] is the date, and [11:19] the time of day.
+    events = [(event["at"][11:19], event["text"]) for event in report.events]
     verdict = report.outcome.capitalize()
-    began = report.started_at[:19].replace("T", " ")
+    started = report.started_at[:19].replace("T", " ")
     return document(
         section("Steps", table_of(("Result", "Step", "Found"), steps, rows_max=len(steps))),
         section("Events", table_of(("UTC", "Event"), events, rows_max=len(events))),
         section("Method", fact_list(report.options)),
-        title=f"{verdict}: {report.title} – meshlb rollout, {began[:10]}",
+        title=f"{verdict}: {report.title} – meshlb rollout, {started[:10]}",
         kind="meshlb rollout",
         heading=report.title,
-        circumstances=(f"{began} UTC", f"meshlb {report.version}"),
+        circumstances=(f"{started} UTC", f"meshlb {report.version}"),
         verdict=verdict,
         passed=not EXIT_CODES[report.outcome],
         summary=(f"Result: {report.reason}.", f"Sessions moved: {report.moved:,}."),

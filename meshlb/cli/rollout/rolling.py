@@ -1,8 +1,12 @@
-"""A rolling deployment: each backend is emptied, gets the release, and is watched.
+"""A rolling deployment: each backend in turn is emptied, gets the release, and is watched.
 
 Sticky sessions do not return to an emptied backend, so it may get too little traffic to be judged.
-Then the next backend in turn (the *lender*) gives it some sessions. A backend that fails is put
-into maintenance, and `--rollback`, if given, restores the old release in reverse order.
+Then it is given some sessions of the next backend, which have to move anyway. A backend that fails
+is put into maintenance, and `--rollback`, if given, restores the old release in reverse order.
+
+The progress is saved in a `RolloutProgress`, so that an interrupted rollout can continue. There,
+`done` lists the backends that have passed, and `current` is the one for which the deploy or
+rollback command was started. `is_installed` says that this command has succeeded.
 """
 
 import time
@@ -27,9 +31,13 @@ from meshlb.monitoring.facts.rollout_record import RolloutProgress
 from meshlb.views import BackendView
 
 TRIAL_STEP: Final = 0.1
+"""The share of the next backend's sessions that moves at a time to a backend short of traffic."""
+
 TRIAL_SHARE_MAX: Final = 0.5
-"""The share of the lender's sessions that is moved in one step, and at most in total. These
-sessions have to move anyway, but a bad release makes them move twice."""
+"""The most of the next backend's sessions that move for that purpose, as a share.
+
+These sessions have to move anyway, but a bad release makes them move twice.
+"""
 
 
 class RollingDeployment:
@@ -52,26 +60,33 @@ class RollingDeployment:
         self._narrator = narrator
         self._pool = steering.pool
         self._named = named
-        self._trial_share = self._trial_at = 0.0
-        # A backend that an earlier rollout has left in maintenance may have a bad release.
+        self._trial_share = 0.0
+        """The share of the next backend's sessions that has moved to the backend being watched."""
+        self._trial_at = 0.0
+        """The earliest time at which more of them may move."""
         backends = steering.backends()
         self._suspects = {
-            n for n, each in backends.items() if override_state(each) == "maintenance"
+            name for name, backend in backends.items() if override_state(backend) == "maintenance"
         }
+        """The backends found in maintenance, where an earlier rollout may have failed."""
 
     def plan(self) -> list[str]:
         """Return the backends left to deploy, or raise an error if the first cannot start."""
         backends = self._steering.backends()
         if unknown := [name for name in self._named if name not in backends]:
-            there = ", ".join(backends)
-            raise CommandUsageError(f"pool {self._pool} has no {unknown[0]!r}; it has: {there}")
+            names = ", ".join(backends)
+            raise CommandUsageError(f"pool {self._pool} has no {unknown[0]!r}; it has: {names}")
         if len(RolloutProgress(done=list(self._named or backends)).pack()) > NAMES_BYTES_MAX:
             raise CommandUsageError("too many backends for one rollout; name some of them")
         if self._progress.failure:
-            return []
-        if not (pending := self._pending()) and not self._progress.done:
+            return []  # An interrupted run has failed, and only its rollback is left.
+
+        pending = self._pending()
+        if not pending and not self._progress.done:
             reason = f"no backend of pool {self._pool} is in service for it; see `meshlb pools`"
             raise RolloutStopError("stopped", reason)
+        # Refuse early if the first backend is the last one that serves. Skip that check if an
+        # earlier run has left a backend out of service, or in the middle of its deployment.
         if pending and not self._progress.held and not self._progress.is_installed:
             self._steering.check_spare(pending[0])
         return pending
@@ -87,9 +102,10 @@ class RollingDeployment:
                 self._deploy(pending[0], pending[1:])
             if progress.failure:
                 self._watch.forget_past()
-                left = self._roll_back()
-                progress.plan = ""
-                raise BadReleaseError(progress.failure[0], f"{progress.failure[1]}; {left}")
+                rollback_result = self._roll_back()
+                progress.plan = ""  # Mark the rollout as ended.
+                outcome = progress.failure[0]
+                raise BadReleaseError(outcome, f"{progress.failure[1]}; {rollback_result}")
         finally:
             with suppress(NodeRefusedError, RolloutStopError):
                 self._release_untouched()
@@ -97,10 +113,14 @@ class RollingDeployment:
         return f"the release is on {', '.join(progress.done)}"
 
     def _pending(self) -> list[str]:
-        """Return the backends left to deploy: those that serve no clients first, spares last."""
+        """Return the backends left to deploy, in order.
+
+        The backend of an interrupted run comes first, then those that serve no clients. Standbys
+        (backups, and those of weight 0) come last.
+        """
         steering = self._steering
         backends = self._steering.backends()
-        ranks = {}
+        sort_keys = {}
         for name in self._named or backends:
             if name in self._progress.done or name not in backends:
                 continue
@@ -108,26 +128,30 @@ class RollingDeployment:
                 self._narrator.warn(f"{name} is skipped, as an operator has taken it out")
                 continue
             is_up = override_state(backends[name]) == "up" and not is_failing(backends[name])
-            ranks[name] = name != self._progress.current, name in steering.spares, is_up
-        return sorted(ranks, key=ranks.__getitem__)
+            # False sorts before True.
+            sort_keys[name] = name != self._progress.current, name in steering.spares, is_up
+        return sorted(sort_keys, key=sort_keys.__getitem__)
 
     def _release_untouched(self) -> None:
         """Return to service the backends that the rollout has drained but not deployed to."""
         for name, backend in self._steering.backends().items():
-            is_touched = name == self._progress.current or name in self._suspects
-            if self._steering.is_held(backend) and not is_touched:
+            may_have_release = name == self._progress.current or name in self._suspects
+            if self._steering.is_held(backend) and not may_have_release:
                 self._steering.set_state(name, "up")
                 self._narrator.say(f"{name}: back in service")
 
     def _deploy(self, name: str, later: Sequence[str]) -> None:
+        """Deploy to the backend `name`, judge it, and save the result; `later` come after it."""
         progress = self._progress
         spares = self._steering.spares
-        lender = next((other for other in later if other not in spares), "")
+        next_backend = next((other for other in later if other not in spares), "")
         try:
-            handicap = self._install("deploy", name, done=progress.done)
-            result, found = self._serve(name, lender, handicap=handicap)
+            slowness_factor = self._install("deploy", name, done=progress.done)
+            result, detail = self._serve(name, next_backend, handicap=slowness_factor)
         except BadReleaseError as error:
             if error.backend in progress.done:
+                # A backend of an earlier step has failed after all. Swap the two: the failed one
+                # is taken out of service, and `name` is listed as having the release.
                 progress.done[progress.done.index(error.backend)] = name
                 name = progress.current = error.backend
             self._narrator.step(name, error.outcome, str(error))
@@ -136,7 +160,7 @@ class RollingDeployment:
             progress.failure = [error.outcome, f"{name}: {error}"]
             progress.is_installed = False
         else:
-            self._narrator.step(name, "passed" if result == "good" else "unjudged", found)
+            self._narrator.step(name, "passed" if result == "good" else "unjudged", detail)
             if result != "good":
                 self._narrator.warn(
                     f"{name} had too little traffic to be judged; it passes its health checks, and"
@@ -151,26 +175,35 @@ class RollingDeployment:
         """Stop without a rollback if the backends with the new release already have sessions."""
         progress = self._progress
         backends = self._steering.backends()
-        released = [each for each in (*progress.done, name) if each in backends]
-        if any(backends[each].pins or backends[each].cluster.tunnels for each in released):
+        with_release = [other for other in (*progress.done, name) if other in backends]
+        if any(backends[other].pins or backends[other].cluster.tunnels for other in with_release):
             progress.plan = ""
             progress.current = ""
             progress.is_installed = False
-            left = f"the release has users, so it stays in service on {', '.join(released)}"
-            rest = f"; to go on unjudged, use --min-requests 0 {' '.join(later)}" if later else ""
-            raise RolloutStopError(error.outcome, f"{name}: {error}; {left}{rest}")
+            state = f"the release has users, so it stays in service on {', '.join(with_release)}"
+            hint = f"; to go on unjudged, use --min-requests 0 {' '.join(later)}" if later else ""
+            raise RolloutStopError(error.outcome, f"{name}: {error}; {state}{hint}")
 
     def _install(self, role: str, name: str, *, done: Sequence[str]) -> float:
-        """Empty a backend and run the `role` command; return its earlier relative slowness."""
+        """Empty a backend, run the "deploy" or "rollback" command, and wait until it is healthy.
+
+        The backend's sessions go to the backends in `done` first.
+
+        Returns:
+            How many times slower than the others the backend was before the command; 1 if it was
+                not, or if that is unknown.
+        """
         progress = self._progress
         steering = self._steering
-        handicap = 1.0
-        moved = self._narrator.report.moved
+        slowness_factor = 1.0
+        moved_before = self._narrator.report.moved
+        # An interrupted run may have completed the command already.
         if not (progress.current == name and progress.is_installed):
             meter = Meter(steering.cluster, [self._pool])
             steering.empty(name, done=done, is_urgent=role == "rollback")
             counts = meter.read()
-            handicap = handicap_of(counts.pop((self._pool, name), Tally()), summed(counts.values()))
+            own_counts = counts.pop((self._pool, name), Tally())
+            slowness_factor = handicap_of(own_counts, summed(counts.values()))
             progress.current = name
             progress.is_installed = False
             self._journal.save()
@@ -178,13 +211,19 @@ class RollingDeployment:
             progress.is_installed = True
             self._journal.save()
         self._watch.until_healthy(self._pool, name)
-        self._watch.begin_step(has_moved=self._narrator.report.moved > moved)
-        return handicap
+        self._watch.begin_step(has_moved=self._narrator.report.moved > moved_before)
+        return slowness_factor
 
-    def _serve(self, name: str, lender: str, *, handicap: float = 1.0) -> Comparison:
-        """Put a backend into service, and watch it until it passes and its slow start ends."""
+    def _serve(self, name: str, next_backend: str, *, handicap: float = 1.0) -> Comparison:
+        """Put a backend into service, and watch it until it passes and its slow start ends.
+
+        Args:
+            next_backend: the backend whose sessions may supply traffic; "" if there is none.
+            handicap: how many times slower than the others this machine is anyway.
+        """
         steering = self._steering
         others = [other for other in steering.backends() if other not in (name, *steering.spares)]
+        # At the last step no backend has the old release, so compare with all the others.
         old = [other for other in others if other not in self._progress.done] or others
         passed = [] if self._progress.failure else self._progress.done
         meter = Meter(steering.cluster, [self._pool])
@@ -194,62 +233,80 @@ class RollingDeployment:
         self._narrator.say(f"{name}: healthy and in service; watching its clients")
         self._trial_share = self._trial_at = 0.0
 
-        def tend(lacks_traffic: bool) -> bool:
-            warmth = steering.own(name).warmth
+        def on_poll(lacks_traffic: bool) -> bool:
+            """Check the health of the backends, supply traffic, and say whether to keep waiting."""
+            warmth = steering.own(name).warmth  # This rises to 1 during slow start.
             backends = steering.backends()
-            for each in [name, *passed]:
-                if each in backends and is_failing(backends[each]):
-                    reason = f"its health checks fail: {backends[each].reason}"
-                    raise BadReleaseError("failed", reason, backend=each)
-            if lender not in backends or steering.is_foreign(backends[lender]):
+            for checked in [name, *passed]:
+                if checked in backends and is_failing(backends[checked]):
+                    reason = f"its health checks fail: {backends[checked].reason}"
+                    raise BadReleaseError("failed", reason, backend=checked)
+            if next_backend not in backends or steering.is_foreign(backends[next_backend]):
                 return False
-            is_useful = self._would_help(backends[lender], (self._pool, lender) in meter.used)
-            is_lending = lacks_traffic and is_useful and self._lend(lender, name, warmth)
-            return bool(is_lending or warmth < 1)
+            has_traffic = (self._pool, next_backend) in meter.used
+            is_useful = self._would_help(backends[next_backend], has_traffic)
+            is_moving = lacks_traffic and is_useful and self._lend(next_backend, name, warmth)
+            return bool(is_moving or warmth < 1)
 
-        def excuse(served: int, is_over: bool) -> bool:
-            if lender or not passed:
-                return bool(self._progress.failure)  # The old release need not prove itself.
-            # The last backend can get only new sessions, unless users move once more.
-            return is_over if served else not steering.own(name).cluster.in_flight
+        def may_end_unjudged(served: int, is_time_up: bool) -> bool:
+            """Return whether the step may end although it has had too little traffic."""
+            if next_backend or not passed:
+                # Only in a rollback: the old release need not prove itself.
+                return bool(self._progress.failure)
+            # The release has passed elsewhere, and the last backend can get only new sessions,
+            # unless users move once more. Wait for more traffic only if it has had some.
+            return is_time_up if served else not steering.own(name).cluster.in_flight
 
         return self._watch.judge(
             name,
             meter,
             new=[(self._pool, name)],
             old=[(self._pool, other) for other in old],
-            tend=tend,
+            tend=on_poll,
             passed=[(self._pool, other) for other in passed],
-            excuse=excuse,
+            excuse=may_end_unjudged,
             handicap=handicap,
         )
 
-    def _would_help(self, lender: BackendView, is_used: bool) -> bool:
-        """Return whether the lender's users would bring traffic; idle ones only reconnect."""
-        tunnels = lender.cluster.tunnels
-        if is_used or self._trial_share:
-            return bool(lender.pins or tunnels)
+    def _would_help(self, next_backend: BackendView, has_traffic: bool) -> bool:
+        """Return whether moving sessions of `next_backend` would bring useful traffic."""
+        tunnels = next_backend.cluster.tunnels
+        if has_traffic or self._trial_share:
+            return bool(next_backend.pins or tunnels)
+        # Its users are idle, so each open tunnel would bring just one request, when it reconnects.
         return bool(tunnels * TRIAL_SHARE_MAX >= self._watch.limits.requests_min)
 
-    def _lend(self, lender: str, name: str, warmth: float) -> bool:
-        """Give `name` some sessions of the next backend; return whether more of them may follow."""
+    def _lend(self, next_backend: str, name: str, warmth: float) -> bool:
+        """Give `name` some sessions of the next backend; return whether more of them may follow.
+
+        `warmth`, the progress of its slow start from 0 to 1, also limits the share.
+        """
         share = min(self._trial_share + TRIAL_STEP, TRIAL_SHARE_MAX, warmth)
         if share <= self._trial_share:
             return False
-        if self._steering.drain(lender) <= 0 and time.monotonic() >= self._trial_at:
-            self._narrator.say(f"{name}: needs traffic, so it gets {share:.0%} of {lender}'s users")
-            self._steering.move(lender, self._trial_share, share, {name: 1})
+        drain_left_s = self._steering.drain(next_backend)
+        if drain_left_s <= 0 and time.monotonic() >= self._trial_at:
+            self._narrator.say(
+                f"{name}: needs traffic, so it gets {share:.0%} of {next_backend}'s users"
+            )
+            self._steering.move(next_backend, self._trial_share, share, {name: 1})
             self._watch.note_move()
-            self._trial_share, self._trial_at = share, time.monotonic() + self._watch.observe_s / 2
+            self._trial_share = share
+            self._trial_at = time.monotonic() + self._watch.observe_s / 2
         return True
 
     def _roll_back(self) -> str:
         """Take the release out of service as far as possible; describe the resulting state."""
         progress = self._progress
         self._release_untouched()
-        left = self._take_out() if progress.current and not progress.is_installed else ""
+        # With `is_installed`, an interrupted run has already restored the old release there.
+        description = self._take_out() if progress.current and not progress.is_installed else ""
         if not self._scripts.commands["rollback"]:
-            return left + f"; the release stays on {', '.join(progress.done)}" * bool(progress.done)
+            if progress.done:
+                description += f"; the release stays on {', '.join(progress.done)}"
+            return description
+
+        # Roll back the failed backend first, then the others in reverse order.
         while name := progress.current or next(reversed(progress.done), ""):
             try:
                 old = [other for other in self._steering.backends() if other not in progress.done]
@@ -266,13 +323,14 @@ class RollingDeployment:
         return "the release was rolled back"
 
     def _take_out(self) -> str:
+        """Put the current backend into maintenance, if another serves; describe the result."""
         name = self._progress.current
         steering = self._steering
         if not steering.targets(name) or not steering.can_spare(name):
             steering.set_state(name, "up")
             return f"{name} stays in service, as no other backend serves"
         steering.set_state(name, "maintenance")
-        steering.move(name, 1.0, 1.0, {})
+        steering.move(name, 1.0, 1.0, {})  # This empty range only closes all its tunnels.
         self._narrator.say(f"{name}: out of service")
         ready = f"`meshlb ready {self._pool}/{name}`"
         return f"{name} stays in maintenance until the next rollout, or {ready}"

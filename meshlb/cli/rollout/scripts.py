@@ -1,7 +1,8 @@
-"""Runs the user's commands that deploy to a backend, and roll it back.
+"""Runs the user's shell commands that deploy a release to a backend, and roll it back.
 
-Names reach a command only in its environment, so the shell never reads them as code. A command
-outlives an interrupted rollout, because half an installation is worse than a whole one.
+The names of the pool and the backend reach a command only in environment variables, so the shell
+never reads them as code. A command keeps running if the rollout is interrupted, because half an
+installation is worse than a complete one.
 """
 
 import time
@@ -18,7 +19,7 @@ from meshlb.views import BackendView
 
 
 class Scripts:
-    """Runs the shell commands of the roles "deploy" and "rollback"."""
+    """Runs the commands of `--deploy` and `--rollback`; a `role` is one of these two words."""
 
     def __init__(
         self, commands: dict[str, str], journal: Journal, narrator: Narrator, *, timeout_s: float
@@ -30,15 +31,17 @@ class Scripts:
 
     def await_earlier(self) -> None:
         """Wait for the command that an interrupted rollout has left running on this machine."""
-        name = self._journal.progress.script
+        script = self._journal.progress.script  # See `process_name`; the second word is the pid.
         deadline = time.monotonic() + self._timeout_s
-        if is_running(name) is None:
+        if is_running(script) is None:  # It cannot be seen from this machine.
             self._narrator.warn("a command of the earlier rollout may still run on its machine")
-        while is_running(name):
-            found = f"the command of the earlier rollout still runs, as process {name.split()[1]}"
+        while is_running(script):
+            message = (
+                f"the command of the earlier rollout still runs, as process {script.split()[1]}"
+            )
             if time.monotonic() >= deadline:
-                raise RolloutStopError("timeout", found)
-            self._narrator.waiting(found)
+                raise RolloutStopError("timeout", message)
+            self._narrator.waiting(message)
             time.sleep(POLL_S)
         self._journal.progress.script = ""
 
@@ -57,6 +60,8 @@ class Scripts:
         self._narrator.say(f"{name}: running the {role} command")
         command = ShellCommand(role, self.commands[role], variables)
         try:
+            # The process waits for `release`. Record it first, so that a later rollout can wait for
+            # it if this one is interrupted.
             self._journal.progress.script = process_name(command.pid)
             self._journal.save()
             command.release()
@@ -64,7 +69,7 @@ class Scripts:
             while (status := command.status) is None and time.monotonic() < deadline:
                 self._narrator.waiting(f"{name}: the {role} command is still running")
                 time.sleep(POLL_S)
-            if status is None:
+            if status is None:  # It has timed out.
                 trio.run(command.stop)
         finally:
             output = command.close().strip()
@@ -73,5 +78,5 @@ class Scripts:
             if output:
                 with suppress(OSError):  # The terminal may be gone.
                     echo(f"meshlb: the {role} command printed:\n{output}", err=True)
-            how = "did not end within --command-timeout" if status is None else ending(status)
-            raise BadReleaseError("failed", f"the {role} command {how}")
+            failure = "did not end within --command-timeout" if status is None else ending(status)
+            raise BadReleaseError("failed", f"the {role} command {failure}")

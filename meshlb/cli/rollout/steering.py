@@ -1,7 +1,8 @@
 """Takes the backends of one pool out of service for a rollout, and puts them back.
 
-The last backend that serves stays in service, and an operator's override is never replaced. A
-backend is *held* if a rollout has taken it out of service, and *foreign* if an operator has.
+It does so with overrides, the states that `meshlb drain` and `meshlb maintenance` also set. The
+rollout's journal lists the overrides that it has set itself (in `held`), so that an operator's
+override is never replaced. The last backend that serves stays in service.
 """
 
 import time
@@ -26,7 +27,10 @@ from meshlb.views import BackendView, MovedView, RemainderView
 
 
 class PoolSteering:
-    """Sets the states of backends; the times are those of `--drain`, `--move` and `--timeout`."""
+    """Sets the states of a pool's backends, and moves their sessions.
+
+    `drain_s`, `move_s` and `finish_s` are the times of `--drain`, `--move` and `--timeout`.
+    """
 
     def __init__(
         self,
@@ -47,7 +51,9 @@ class PoolSteering:
         self._move_s = move_s
         self._finish_s = finish_s
         self._deadlines: dict[str, float] = {}
-        self.spares = {name for name, each in self.backends().items() if is_spare(each)}
+        """For each draining backend, the time until which it keeps its sessions."""
+        self.spares = {name for name, backend in self.backends().items() if is_spare(backend)}
+        """The backends that got no new clients at the start: idle backups, or of weight 0."""
 
     def backends(self) -> dict[str, BackendView]:
         """Return the backends as they are now."""
@@ -56,9 +62,12 @@ class PoolSteering:
     def is_held(self, backend: BackendView) -> bool:
         """Return whether a rollout's override keeps `backend` out of service."""
         override = backend.order
-        ours = self._journal.progress.held.get(backend.name, [])
+        # The journal has the state while an override is being set, and afterwards its timestamp.
+        journalled = self._journal.progress.held.get(backend.name, [])
         return bool(
-            override and override.state != "up" and (override.at in ours or override.state in ours)
+            override
+            and override.state != "up"
+            and (override.at in journalled or override.state in journalled)
         )
 
     def is_foreign(self, backend: BackendView) -> bool:
@@ -73,7 +82,11 @@ class PoolSteering:
         return backend
 
     def set_state(self, name: str, state: str) -> None:
-        """Override a backend's state; journal it before and after, to recognise it as ours."""
+        """Override a backend's state.
+
+        The state is journalled before the request, and the override's timestamp after it. So a
+        later run recognises the override as the rollout's, wherever this one is interrupted.
+        """
         backend = self.own(name)
         held = self._journal.progress.held
         if override_state(backend) != state:
@@ -88,24 +101,24 @@ class PoolSteering:
         self._journal.save()
 
     def targets(self, name: str) -> dict[str, TargetBackend]:
-        """Return the other backends that take new sessions; a backup does not count."""
+        """Return the other backends that could take the sessions of `name`, except standbys."""
         return {
-            other: TargetBackend(each.weight, each.pins)
-            for other, each in self.backends().items()
-            if other not in (name, *self.spares) and each.state == "up" and each.weight
-            if not is_failing(each)
+            other: TargetBackend(backend.weight, backend.pins)
+            for other, backend in self.backends().items()
+            if other not in (name, *self.spares) and backend.state == "up" and backend.weight
+            if not is_failing(backend)
         }
 
     def can_spare(self, name: str) -> bool:
         """Return whether every node that still uses backend `name` has another backend up."""
         nodes = self.cluster.remainder(self.pool, name).nodes
-        needy = {node.name for node in nodes if node.state in ("up", "draining")}
+        dependent_nodes = {node.name for node in nodes if node.state in ("up", "draining")}
         for target in self.targets(name):
             nodes = self.cluster.remainder(self.pool, target).nodes
-            needy -= {node.name for node in nodes if node.state == "up"}
-            if not needy:
+            dependent_nodes -= {node.name for node in nodes if node.state == "up"}
+            if not dependent_nodes:
                 break
-        return not needy
+        return not dependent_nodes
 
     def check_spare(self, name: str) -> None:
         """Stop the rollout if `name` is the last backend that serves at some node."""
@@ -114,7 +127,7 @@ class PoolSteering:
             raise RolloutStopError("stopped", f"{reason}; bring up another one first")
 
     def drain(self, name: str) -> float:
-        """Give a backend no new sessions; return for how much longer it keeps those it has."""
+        """Drain a backend, unless that has begun; return how much longer its sessions stay."""
         if name not in self._deadlines:
             self.check_spare(name)
             self.set_state(name, "draining")
@@ -123,61 +136,82 @@ class PoolSteering:
         return self._deadlines[name] - time.monotonic()
 
     def empty(self, name: str, *, done: Collection[str], is_urgent: bool = False) -> None:
-        """Drain a backend, move its sessions (to `done` first), and put it into maintenance."""
+        """Drain a backend, move its sessions, put it into maintenance, and wait until it is empty.
+
+        Args:
+            done: the backends that get the sessions first, since they will not be emptied later.
+            is_urgent: move the sessions without waiting for them to end.
+        """
         onto: Mapping[str, int] = {}
         if override_state(self.own(name)) != "maintenance":
-            left_s = self.drain(name)
-            left = self._until_empty(name, 0.0 if is_urgent else left_s)
-            if not left.empty and (targets := self.targets(name)):
-                onto = self._within_limit(destinations(left.pins, targets, done), name, targets)
+            drain_left_s = self.drain(name)
+            remainder = self._until_empty(name, 0.0 if is_urgent else drain_left_s)
+            if not remainder.empty and (targets := self.targets(name)):
+                onto = self._within_limit(
+                    destinations(remainder.pins, targets, done), name, targets
+                )
                 self._narrator.say(f"{name}: moving its sessions to {', '.join(sorted(onto))}")
-                for start, end in paced_shares(left.pins, self._move_s):
+                for start, end in paced_shares(remainder.pins, self._move_s):
                     self._poll(name)
                     self.move(name, start, end, onto)
             self.check_spare(name)
             self.set_state(name, "maintenance")
-            if onto:  # Cookies may have got their pins during the move.
+            # During the move, clients with a sticky cookie may have got new pins at this backend.
+            if onto:
                 self.move(name, 0.0, 1.0, onto)
-        left = self._until_empty(name, self._finish_s)
-        if left.missing:
-            raise RolloutStopError("unknown", unknown_at(left.missing))
-        if not left.empty:
-            raise RolloutStopError("timeout", f"something is left at {what_is_left(left)}")
+        remainder = self._until_empty(name, self._finish_s)
+        if remainder.missing:
+            raise RolloutStopError("unknown", unknown_at(remainder.missing))
+        if not remainder.empty:
+            raise RolloutStopError("timeout", f"something is left at {what_is_left(remainder)}")
 
     def _within_limit(
         self, onto: dict[str, int], name: str, targets: Collection[str]
     ) -> dict[str, int]:
-        """Return `onto`, or other weights if the rooms of `name` would not fit there."""
+        """Return the weights `onto`, changed if they would exceed a target's `max_connections`.
+
+        That matters only for rooms: sessions that many clients share, and that move as a whole.
+        """
         pool = self.cluster.pool(self.pool)
         if pool.max_connections is None or not pool.has_rooms:
             return onto
-        loads = {each.name: each.connections + each.connections_elsewhere for each in pool.backends}
+        loads = {
+            backend.name: backend.connections + backend.connections_elsewhere
+            for backend in pool.backends
+        }
         free = {target: pool.max_connections - loads.get(target, 0) for target in targets}
         return scaled(weights_that_fit(onto, free, loads.get(name, 0)))
 
     def move(self, name: str, start: float, end: float, onto: Mapping[str, int]) -> None:
-        """Move the sessions from `start` to `end` of the key space (0 to 1), with their tunnels."""
+        """Move the sessions from `start` to `end` of the key space (0 to 1), with their tunnels.
+
+        `onto` maps target backends to weights; if it is empty, the pool chooses as usual.
+        """
         path = f"{backend_path(self.pool, name)}/move"
         body = {"from": start, "to": end, "onto": onto}
         answer = self.cluster.send("POST", path, body=body, timeout_s=STEP_S_MAX)
         self._narrator.report.moved += decode(MovedView, answer).moved
 
     def _until_empty(self, name: str, timeout_s: float) -> RemainderView:
-        """Wait, and return the last remainder. Poll often, as other backends may fail meanwhile."""
+        """Wait until the backend is empty or time is up; return what is left there.
+
+        This polls often, as other backends may fail meanwhile.
+        """
 
         def close() -> None:
             if override_state(self.own(name)) == "maintenance" and self.targets(name):
-                self.move(name, 1.0, 1.0, {})
+                self.move(name, 1.0, 1.0, {})  # This empty range only closes all its tunnels.
 
         return wait_for_empty(
             lambda: [self._poll(name)], timeout_s, close_tunnels=close, pause_s_max=2 * POLL_S
         )[0]
 
     def _poll(self, name: str) -> RemainderView:
+        """Return what is left at a backend; stop the rollout if it may no longer be emptied."""
         if override_state(self.own(name)) == "up":
             raise RolloutStopError("stopped", f"somebody else has put {name} back into service")
         if not self.targets(name):
             self.check_spare(name)
-        left = self.cluster.remainder(self.pool, name)
-        self._narrator.waiting(what_is_left(left))
-        return left
+        remainder = self.cluster.remainder(self.pool, name)
+        self._narrator.waiting(what_is_left(remainder))
+        return remainder

@@ -1,14 +1,19 @@
-"""Watches a release at all nodes: first its health checks, then what its clients get.
+"""Judges a new release at all nodes: first by its health checks, then by what its clients get.
 
-The new release (`ours`) is compared with the old one (`theirs`). Both are also compared with the
-*past*, the counts from before the rollout: a bad database migration would make them fail alike.
+The errors and response times of the new release are compared with those of the old one. Both are
+also compared with the pool before the rollout, because a bad database migration would make them
+fail alike. A rollout calls `note_past` first, and then `judge` for each step. The counts between
+two polls (a period) are one `Tally`. A `Comparison` has one of these results:
 
-A rollout calls `note_past` first, and `judge` for each step. Each poll of the `Meter` ends a
-*period*, whose counts are one `Tally`. `Comparison` defines the results, such as "scarce". Suppose
-web1 gets the new release, and sessions move there. Their first 401s are *excused* if later clients
-fare well. The step passes after `observe_s` if web1 is within the limits set by the other backends.
+- "good": within all limits.
+- "scarce": there is too little traffic to say.
+- "unclear": beyond a limit, but perhaps by chance.
+- "worse": significantly beyond a limit, but that may pass when the application has warmed up.
+- "broken": significantly too many failures.
 
-A *handicap* is how many times slower than the others a machine is even with the same release.
+Suppose web1 gets the new release, and sessions move there. Their users may have to log in again, so
+401s during a grace period are ignored if later clients fare well. The step passes after `observe_s`
+if web1 is within the limits set by the other backends.
 """
 
 import math
@@ -41,21 +46,25 @@ PAUSE_S_MAX: Final = 2.0
 """The longest pause between two polls. Pauses grow during a step, as each poll asks all nodes."""
 
 HANG_SHOWS_S: Final = SILENT_S + 7
-"""The longest delay until a hanging request appears in the counts; nodes check every 5 s."""
+"""The longest delay until a hanging request appears in the counts.
+
+A request counts as hanging after `SILENT_S`, and nodes check for that every 5 s.
+"""
 
 PAST_S_MAX: Final = 5.0
 """The longest wait for enough traffic to measure the pools before the first change."""
 
 EXCUSED_S: Final = 10.0
-"""How long moved clients may get 4xx statuses, because their new backend does not know them."""
+"""How long moved clients may get 4xx statuses because their new backend does not know them."""
 
 
 class Meter:
-    """Turns the cumulative counts of the nodes into those of consecutive periods.
+    """Turns the nodes' cumulative traffic counts into the counts between two readings.
 
     Attributes:
-        missing: which nodes the latest reading lacks; their counts are in a later one.
-        earlier: the counts from before the first period.
+        missing: a sentence about the nodes that the latest reading lacks; empty if there are none.
+            Their counts are included in a later reading.
+        earlier: each backend's cumulative counts at the time when this meter was created.
         used: the backends that have had traffic since then.
     """
 
@@ -63,6 +72,7 @@ class Meter:
         self._cluster = cluster
         self._pools = pools
         self._last: dict[tuple[str, str], dict[str, Tally]] = {}
+        """The latest cumulative counts, by (pool, node) and then by backend."""
         self.missing = ""
         self.used = set[BackendKey]()
         self.read()
@@ -73,29 +83,33 @@ class Meter:
 
     def read(self) -> defaultdict[BackendKey, Tally]:
         """Return what has been counted since the previous reading."""
-        grown = defaultdict[BackendKey, Tally](Tally)
+        deltas = defaultdict[BackendKey, Tally](Tally)
         self.missing = ""
         for pool in self._pools:
             nodes, missing = self._cluster.results(pool)
             self.missing = self.missing or missing
             for node, counts in nodes.items():
-                before, self._last[pool, node] = self._last.get((pool, node), counts), counts
+                # The first reading of a node only sets its starting point.
+                before = self._last.get((pool, node), counts)
+                self._last[pool, node] = counts
                 for name, tally in counts.items():
-                    more = Tally(*map(sub, tally, before.get(name, Tally())))
-                    if min(more) >= 0:  # Otherwise the node has restarted.
-                        grown[pool, name] = summed((grown[pool, name], more))
-        self.used.update(place for place, tally in grown.items() if any(tally))
-        return grown
+                    delta = Tally(*map(sub, tally, before.get(name, Tally())))
+                    if min(delta) >= 0:  # Otherwise the node has restarted.
+                        deltas[pool, name] = summed((deltas[pool, name], delta))
+        self.used.update(backend for backend, tally in deltas.items() if any(tally))
+        return deltas
 
 
 class MoveExcuse:
-    """The time in which some backends may refuse the clients that the rollout has moved to them.
+    """The grace period in which backends may refuse clients that the rollout has moved to them.
 
-    It begins with the first 4xx status after a move, as shared keys wait for their old backend.
+    It begins with the first 4xx status after a move, and not with the move itself: a session that
+    many clients share first waits for its old backend.
 
     Attributes:
         is_due: whether clients have moved, and none has been refused since.
-        later: the counts of the periods after that time; all periods if nothing was excused.
+        until: when the grace period ends; minus infinity if none has begun.
+        later: the counts of each period after the grace period; all periods if none has begun.
     """
 
     def __init__(self) -> None:
@@ -105,7 +119,7 @@ class MoveExcuse:
 
     def add(self, period: Tally, now: float) -> None:
         """Note the counts of the period that ends `now`."""
-        if self.is_due and (period.doubtful or period.denied):
+        if self.is_due and (period.doubtful or period.denied):  # These count 4xx statuses.
             self.is_due = False
             self.until = now + EXCUSED_S
             self.later = []
@@ -113,7 +127,7 @@ class MoveExcuse:
             self.later.append(period)
 
     def unexcused(self, periods: list[Tally], at: float) -> list[Tally]:
-        """Return `periods`, or only the `later` ones if an excuse had ended by the time `at`."""
+        """Return `periods`, or only those after the grace period if that had ended by `at`."""
         return [*self.later] if -math.inf < self.until <= at else periods
 
 
@@ -135,14 +149,19 @@ class ReleaseWatch:
         self.observe_s = observe_s
         self.timeout_s = timeout_s
         self._baseline: list[Tally] = []
+        """The old release's counts with which the new one is compared; it outlasts a step."""
         self._at_release: dict[BackendKey, Tally] = {}
+        """Each backend's cumulative counts when its step began."""
         self._past = Tally()
+        """The counts of the pools before the rollout."""
         self._was_failing = False
+        """Whether the pools were in trouble even before the rollout."""
         self.begin_step(has_moved=False)
 
     def begin_step(self, *, has_moved: bool) -> None:
         """Forget earlier moves; `has_moved` says that the old release has just got sessions."""
-        self._at_new, self._at_old = MoveExcuse(), MoveExcuse()
+        self._at_new = MoveExcuse()
+        self._at_old = MoveExcuse()
         self._at_old.is_due = has_moved
         self._has_moved_to_new = False
 
@@ -153,28 +172,28 @@ class ReleaseWatch:
     def note_past(self, pools: Sequence[str]) -> None:
         """Measure `pools` before the rollout, as the new release may also break the old one."""
         if not self.limits.requests_min:
-            return
+            return  # With `--min-requests 0`, health checks are enough.
         meter = Meter(self._cluster, pools)
-        lately = Tally()
+        recent = Tally()
         deadline = time.monotonic() + min(self.observe_s, PAST_S_MAX)
-        while lately.clients < self.limits.requests_min and time.monotonic() < deadline:
+        while recent.clients < self.limits.requests_min and time.monotonic() < deadline:
             time.sleep(POLL_S)
-            lately = summed((lately, *meter.read().values()))
-        ever = summed(meter.earlier.values())
+            recent = summed((recent, *meter.read().values()))
+
+        lifetime = summed(meter.earlier.values())
         limits = self.limits.for_past()
-        self._was_failing = compare([lately], [ever], limits).result != "good" or any(
-            each.failing for pool in pools for each in self._cluster.backends(pool).values()
+        self._was_failing = compare([recent], [lifetime], limits).result != "good" or any(
+            backend.failing for pool in pools for backend in self._cluster.backends(pool).values()
         )
-        has_recovered = lately.clients and compare([ever], [lately], limits).is_worse
+        has_recovered = recent.clients and compare([lifetime], [recent], limits).is_worse
         # If the pools have lately got worse or better, their long-term counts would mislead.
-        self._past = summed(
-            (_websockets_of(ever) if self._was_failing or has_recovered else ever, lately)
-        )
-        if self._was_failing and lately.clients >= self.limits.requests_min:
+        long_term = _websockets_of(lifetime) if self._was_failing or has_recovered else lifetime
+        self._past = summed((long_term, recent))
+        if self._was_failing and recent.clients >= self.limits.requests_min:
             self._baseline = [self._past]
 
     def forget_past(self) -> None:
-        """Stop comparing with the past, as a rollback must continue while the pool is degraded."""
+        """Stop comparing with the time before the rollout: a rollback has to go on regardless."""
         self._past = Tally()
 
     def until_healthy(self, pool: str, name: str) -> None:
@@ -205,153 +224,213 @@ class ReleaseWatch:
         excuse: Callable[[int, bool], bool] = lambda served, is_over: False,
         handicap: float = 1.0,
     ) -> Comparison:
-        """Compare until the release has passed; raise `BadReleaseError` if it does not.
+        """Compare the release until it has passed; raise `BadReleaseError` if it does not.
+
+        A step lasts at least `observe_s`. After that it waits up to `timeout_s` for a clear result.
 
         Args:
-            tend: called at each poll, with whether traffic is overdue. While it returns True, the
-                step neither passes nor times out.
+            new, old: the backends with the new release, and those to compare them with.
+            tend: called at each poll. Its argument says that `observe_s` has passed with too little
+                traffic. While it returns True, the step neither passes nor times out.
             passed: the backends of earlier steps, which may fail now that they have more load.
             excuse: returns whether the step may end with too little traffic, given the number of
-                clients served and whether its time is over.
+                clients served and whether its time is up.
+            handicap: how many times slower than the others the new release's machine is anyway.
         """
-        began_at = time.monotonic()
-        ours = list[Tally]()
-        theirs = list[Tally]()
-        self._at_release |= {place: meter.earlier[place] for place in new}
-        since = {place: self._since_release(place, meter.earlier[place]) for place in passed}
-        deadline = began_at + self.observe_s + self.timeout_s
-        shown_at = math.inf
-        earlier = self._baseline or [summed(meter.earlier[place] for place in old)]
+        started_at = time.monotonic()
+        new_periods = list[Tally]()
+        old_periods = list[Tally]()
+        self._at_release |= {backend: meter.earlier[backend] for backend in new}
+        passed_counts = {key: self._since_release(key, meter.earlier[key]) for key in passed}
+        deadline = started_at + self.observe_s + self.timeout_s
+        hangs_show_at = math.inf
+        earlier = self._baseline or [summed(meter.earlier[backend] for backend in old)]
         while True:
-            time.sleep(min(PAUSE_S_MAX, POLL_S + (time.monotonic() - began_at) / 100))
-            grown = meter.read()
+            time.sleep(min(PAUSE_S_MAX, POLL_S + (time.monotonic() - started_at) / 100))
+            deltas = meter.read()
             now = time.monotonic()
-            ours.append(summed(grown[place] for place in new))
-            theirs.append(summed(grown[place] for place in old))
-            self._at_new.add(ours[-1], now)
-            self._at_old.add(theirs[-1], now)
+            new_periods.append(summed(deltas[backend] for backend in new))
+            old_periods.append(summed(deltas[backend] for backend in old))
+
+            # Allow for moved clients. The new release gets a full time-out after its grace period.
+            # The counts of the old release's grace period are dropped once there are `observe_s`
+            # of later counts to replace them.
+            self._at_new.add(new_periods[-1], now)
+            self._at_old.add(old_periods[-1], now)
             deadline = max(deadline, self._at_new.until + self.timeout_s)
-            theirs = self._at_old.unexcused(theirs, now - self.observe_s)
-            self._baseline = self._baseline_of(earlier, theirs)
-            is_due = now >= began_at + self.observe_s
-            result, found = self._compare_moved(ours, handicap, is_over=now >= deadline)
-            if result == "broken" or (result == "worse" and is_due):
-                raise BadReleaseError("failed", found)
-            self._check_passed(
-                since, grown, self._baseline if since.keys().isdisjoint(old) else earlier
-            )
-            checks_old = is_due and result == "good" and since.keys().isdisjoint(old)
-            awaits_old = checks_old and not self._check_old(theirs, now)
-            served, failed = summed(ours)[:2]
-            is_scarce = summed(ours).traffic < self.limits.requests_min
-            is_blameless = result == "scarce" and failed <= served
-            is_fine = result == "good" or (is_blameless and excuse(served, now >= deadline))
-            shown_at = min(shown_at, now + HANG_SHOWS_S) if is_fine else math.inf
-            if tend(is_due and is_scarce and not is_fine) or awaits_old:
+            old_periods = self._at_old.unexcused(old_periods, now - self.observe_s)
+            self._baseline = self._baseline_of(earlier, old_periods)
+
+            # "worse" may pass as the application warms up, so it fails only after `observe_s`.
+            is_observed = now >= started_at + self.observe_s
+            is_time_up = now >= deadline
+            result, detail = self._compare_moved(new_periods, handicap, is_over=is_time_up)
+            if result == "broken" or (result == "worse" and is_observed):
+                raise BadReleaseError("failed", detail)
+
+            # In the last step, `old` consists of backends that have passed with the new release.
+            has_old_release = passed_counts.keys().isdisjoint(old)
+            baseline = self._baseline if has_old_release else earlier
+            self._check_passed(passed_counts, deltas, baseline)
+            must_check_old = is_observed and result == "good" and has_old_release
+            is_old_unclear = must_check_old and not self._check_old(old_periods, now)
+
+            served, failed = summed(new_periods)[:2]
+            is_scarce = summed(new_periods).traffic < self.limits.requests_min
+            shows_no_fault = result == "scarce" and failed <= served
+            is_ok = result == "good" or (shows_no_fault and excuse(served, is_time_up))
+            # Hanging requests are counted late. So while requests are open, the result has to
+            # stay acceptable until they would show.
+            hangs_show_at = min(hangs_show_at, now + HANG_SHOWS_S) if is_ok else math.inf
+
+            needs_traffic = is_observed and is_scarce and not is_ok
+            if tend(needs_traffic) or is_old_unclear:
                 deadline = max(deadline, now + self.timeout_s)
-            elif is_due and is_fine and not meter.missing:
-                if now >= shown_at or not self._may_hang(new):  # Hanging requests are counted late.
-                    return Comparison(result, found)
-            elif now >= deadline:
+            elif is_observed and is_ok and not meter.missing:
+                if now >= hangs_show_at or not self._may_hang(new):
+                    return Comparison(result, detail)
+            elif is_time_up:
                 raise _timed_out(
-                    found, meter.missing, is_scarce=is_scarce, is_blameless=is_blameless
+                    detail, meter.missing, is_scarce=is_scarce, is_blameless=shows_no_fault
                 )
-            self._narrator.waiting(f"{step}: so far, {meter.missing or found}")
+            self._narrator.waiting(f"{step}: so far, {meter.missing or detail}")
 
-    def _baseline_of(self, earlier: Sequence[Tally], theirs: Sequence[Tally]) -> list[Tally]:
-        """Return the old release's counts; with too few, as in the last step, add earlier ones."""
-        is_enough = summed(theirs).clients >= max(1, self.limits.requests_min)
-        return [_websockets_of(summed(earlier)), *theirs] if is_enough else [*earlier, *theirs]
+    def _baseline_of(self, earlier: Sequence[Tally], old_periods: Sequence[Tally]) -> list[Tally]:
+        """Return the counts with which to compare the new release.
 
-    def _since_release(self, place: BackendKey, ever: Tally) -> Tally:
-        """Return a backend's WebSockets since it got the release; they may fail much later."""
-        before = self._at_release.get(place, Tally(dropped=ever.dropped))
-        grown = _websockets_of(Tally(*map(sub, ever, before)))
-        return grown if min(grown) >= 0 else Tally(websockets=ever.websockets)
+        These are the old release's in this step. The `earlier` counts are added if it has had too
+        few clients, as in the last step; otherwise only their WebSockets are.
+        """
+        is_enough = summed(old_periods).clients >= max(1, self.limits.requests_min)
+        if is_enough:
+            return [_websockets_of(summed(earlier)), *old_periods]
+        return [*earlier, *old_periods]
+
+    def _since_release(self, backend: BackendKey, lifetime: Tally) -> Tally:
+        """Return a backend's WebSocket counts since it got the release, given its cumulative ones.
+
+        WebSockets may be dropped long after the backend's step has passed.
+        """
+        # If the starting counts are unknown (the step was in an interrupted run), or a restart has
+        # reset the counters, take all WebSockets and none of the drops so far.
+        before = self._at_release.get(backend, Tally(dropped=lifetime.dropped))
+        delta = _websockets_of(Tally(*map(sub, lifetime, before)))
+        return delta if min(delta) >= 0 else Tally(websockets=lifetime.websockets)
 
     def _compare_moved(
-        self, ours: Sequence[Tally], handicap: float, *, is_over: bool
+        self, new_periods: Sequence[Tally], handicap: float, *, is_over: bool
     ) -> Comparison:
-        """Do as `_compare`, but excuse the 4xx statuses of a move if later clients fare well."""
-        strict = self._compare(ours, handicap)
-        later = self._at_new.later
-        if strict.result in ("good", "scarce") or self._at_new.until == -math.inf:
-            return strict
-        excused = self._compare([each._replace(doubtful=0, denied=0) for each in ours], handicap)
-        after = self._compare(later, handicap)
-        must_suffice = is_over and after.result == "scarce" and summed(later).traffic
-        if excused.is_worse or after.result == "good" or must_suffice:
-            return excused
-        return after if after.is_worse else strict._replace(result="unclear")
+        """Do as `_compare`, but ignore the 4xx statuses of a move if later clients fare well.
 
-    def _compare(self, ours: Sequence[Tally], handicap: float) -> Comparison:
-        """Compare the release with the old one and, if that finds no fault, with the past."""
+        `handicap` is how many times slower than the others the new release's machine is anyway.
+        """
+        strict = self._compare(new_periods, handicap)
+        later = self._at_new.later
+        has_no_grace = self._at_new.until == -math.inf
+        if strict.result in ("good", "scarce") or has_no_grace:
+            return strict
+
+        without_4xx = [period._replace(doubtful=0, denied=0) for period in new_periods]
+        lenient = self._compare(without_4xx, handicap)
+        after_grace = self._compare(later, handicap)
+        # When time is up, a little faultless traffic after the grace period has to be enough.
+        must_suffice = is_over and after_grace.result == "scarce" and summed(later).traffic
+        if lenient.is_worse or after_grace.result == "good" or must_suffice:
+            return lenient
+        return after_grace if after_grace.is_worse else strict._replace(result="unclear")
+
+    def _compare(self, new_periods: Sequence[Tally], handicap: float) -> Comparison:
+        """Compare the new release with the old one, and then with the time before the rollout."""
         limits = self.limits
-        total = summed(ours)
-        beside = compare(ours, self._baseline, limits, handicap=handicap)
+        total = summed(new_periods)
+        versus_old = compare(new_periods, self._baseline, limits, handicap=handicap)
+        # Apart from WebSocket handshakes, too few responses were timed for one measurement.
         has_only_handshakes = total.timed < total.websockets + BATCH_MIN
         if (
             self._has_moved_to_new
             and total.websockets
             and has_only_handshakes
-            and not beside.is_worse
+            and not versus_old.is_worse
         ):
-            # Moved WebSockets reach a cold server all at once, and no later response may follow.
+            # Moved WebSockets reach a cold server all at once, and no later response may follow to
+            # improve the mean. So allow a delay that a person would not notice.
             limits = limits._replace(noise_s=SLOW_S)
-            beside = compare(ours, self._baseline, limits, handicap=handicap)
-        if beside.is_worse or not self._past.clients:
-            return beside
+            versus_old = compare(new_periods, self._baseline, limits, handicap=handicap)
+        if versus_old.is_worse or not self._past.clients:
+            return versus_old
+
         limits = limits.for_past()
-        past = compare(ours, [self._past], limits, handicap=handicap)
-        # If the past has too few clients, waiting cannot make that comparison more certain.
-        is_moot = (
+        versus_past = compare(new_periods, [self._past], limits, handicap=handicap)
+        # If there were too few clients before the rollout, waiting cannot make that comparison more
+        # certain. So do without it, provided that the new release looks sound by itself.
+        is_past_too_short = (
             self._past.clients < self.limits.requests_min
             and total.failed <= limits.errors_max * total.clients
             and total.bad_share < 1 - limits.doubtful_max
         )
-        if past.result == "good" or ((is_moot or beside.result == "unclear") and not past.is_worse):
-            return beside
-        return past._replace(found=f"worse than before the rollout: {past.found}")
+        is_undecidable = is_past_too_short or versus_old.result == "unclear"
+        if versus_past.result == "good" or (is_undecidable and not versus_past.is_worse):
+            return versus_old
+        return versus_past._replace(found=f"worse than before the rollout: {versus_past.found}")
 
-    def _check_old(self, theirs: Sequence[Tally], now: float) -> bool:
-        """Stop if only the old release has got worse; a rollback would send it more clients.
+    def _check_old(self, old_periods: Sequence[Tally], now: float) -> bool:
+        """Stop the rollout if only the old release has got worse than before the rollout.
 
-        Return False while that may be due to the clients that have moved there.
+        There is no rollback then, as it would send the old release more clients.
+
+        Returns:
+            False while the old release looks worse, but that may be due to clients that have moved
+                there. Otherwise True.
         """
         # WebSockets that end now were opened before this step, so their share means nothing.
-        theirs = [each._replace(dropped=0) for each in theirs]
-        past = compare(theirs, [self._past], self.limits.for_past())
-        if past.is_worse and self._past.clients and not self._was_failing:
+        old_periods = [period._replace(dropped=0) for period in old_periods]
+        versus_past = compare(old_periods, [self._past], self.limits.for_past())
+        if versus_past.is_worse and self._past.clients and not self._was_failing:
             if self._at_old.until > now - self.observe_s:
                 return False
             raise RolloutStopError(
                 "stopped",
-                f"the old release is now worse than before the rollout: {past.found};"
+                f"the old release is now worse than before the rollout: {versus_past.found};"
                 " repair what it shares with the new one, or repeat this command to replace it",
             )
         return True
 
     def _check_passed(
-        self, since: dict[BackendKey, Tally], grown: dict[BackendKey, Tally], old: Sequence[Tally]
+        self,
+        passed_counts: dict[BackendKey, Tally],
+        deltas: dict[BackendKey, Tally],
+        baseline: Sequence[Tally],
     ) -> None:
-        """Add to the counts of the backends that have passed, and fail if one is broken now."""
-        for place, before in since.items():
-            since[place] = summed((before, grown[place]))
-            if (late := compare([since[place]], [summed(old)], self.limits)).result == "broken":
-                raise BadReleaseError("failed", late.found, backend=place[1])
-            ours = _websockets_of(since[place])
-            theirs = _websockets_of(summed(old))
-            if (late := compare([ours], [theirs], self.limits)).is_worse:
-                raise BadReleaseError("failed", late.found, backend=place[1])
+        """Fail if a backend that passed an earlier step has turned bad.
 
-    def _may_hang(self, places: Collection[BackendKey]) -> bool:
+        Args:
+            passed_counts: the counts of those backends so far, to which this adds.
+            deltas: the counts of the latest period.
+            baseline: the counts to compare with.
+        """
+        for backend, before in passed_counts.items():
+            passed_counts[backend] = summed((before, deltas[backend]))
+            comparison = compare([passed_counts[backend]], [summed(baseline)], self.limits)
+            if comparison.result == "broken":
+                raise BadReleaseError("failed", comparison.found, backend=backend[1])
+
+            # For dropped WebSockets, "worse" is enough to fail.
+            new_websockets = _websockets_of(passed_counts[backend])
+            old_websockets = _websockets_of(summed(baseline))
+            comparison = compare([new_websockets], [old_websockets], self.limits)
+            if comparison.is_worse:
+                raise BadReleaseError("failed", comparison.found, backend=backend[1])
+
+    def _may_hang(self, backends: Collection[BackendKey]) -> bool:
         """Return whether requests or tunnels are open whose outcome the step has to wait for."""
         cluster = self._cluster
-        lefts = (
-            cluster.remainder(pool, name) for pool, name in places if name in cluster.backends(pool)
+        remainders = (
+            cluster.remainder(pool, name)
+            for pool, name in backends
+            if name in cluster.backends(pool)
         )
         return self.limits.requests_min > 0 and any(
-            left.in_flight or left.tunnels for left in lefts
+            remainder.in_flight or remainder.tunnels for remainder in remainders
         )
 
 
@@ -361,12 +440,13 @@ def _websockets_of(tally: Tally) -> Tally:
 
 
 def _timed_out(
-    found: str, missing: str, *, is_scarce: bool, is_blameless: bool
+    detail: str, missing: str, *, is_scarce: bool, is_blameless: bool
 ) -> RolloutStopError:
+    """Return the error for a step whose time is up without its having passed."""
     if missing:
         return RolloutStopError("unknown", missing)
     if is_scarce:
         advice = "raise --timeout, or lower --min-requests"
-        kind = ScarceTrafficError if is_blameless else BadReleaseError
-        return kind("inconclusive", f"too little traffic: {found}; {advice}")
-    return BadReleaseError("failed", found)
+        error_class = ScarceTrafficError if is_blameless else BadReleaseError
+        return error_class("inconclusive", f"too little traffic: {detail}; {advice}")
+    return BadReleaseError("failed", detail)

@@ -1,4 +1,7 @@
-"""The command `make-ca`, and the files of the CA that `meshlb init --tls` also writes."""
+"""The command `make-ca`, and the files of the CA that `meshlb init --tls` also writes.
+
+Nodes use this certificate authority to issue the certificates of their admin API and Redis port.
+"""
 
 import os
 from pathlib import Path
@@ -11,7 +14,9 @@ from meshlb.cli.setup.node_files import HOME, PUBLIC, SECRET, write_files
 from meshlb.files.foreign_paths import open_to_read
 
 ISSUER: Final = "issuer.pem"
+"""The file with the CA's certificate and private key, for the nodes."""
 CA: Final = "ca.pem"
+"""The file with only the CA's certificate, for clients."""
 
 
 def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
@@ -24,18 +29,20 @@ def authority_files(folder: Path) -> dict[str, tuple[int, bytes]]:
     path = folder / ISSUER
     try:
         with open_to_read(path) as file:
-            issuer = file.read()
-        found = certificates_in(path, issuer)
-        public = b"".join(each.parsed.public_bytes(Encoding.PEM) for each in found)
+            issuer_pem = file.read()
+        certificates = certificates_in(path, issuer_pem)
+        ca_pem = b"".join(
+            certificate.parsed.public_bytes(Encoding.PEM) for certificate in certificates
+        )
     except FileNotFoundError:
-        made = new_authority()
-        issuer = made.chain + made.key
-        public = made.chain
+        authority = new_authority()
+        issuer_pem = authority.chain + authority.key
+        ca_pem = authority.chain
     except OSError as error:
         raise NodeRefusedError(f"{path}: {error.strerror or error}; nothing was written") from None
     except ValueError as error:
         raise NodeRefusedError(f"{error}; nothing was written") from None
-    return {ISSUER: (SECRET, issuer), CA: (PUBLIC, public)}
+    return {ISSUER: (SECRET, issuer_pem), CA: (PUBLIC, ca_pem)}
 
 
 @click.command("make-ca")
@@ -57,7 +64,9 @@ def make_ca(folder: Path) -> None:
     try:
         if os.path.lexists(folder / CA):
             with open_to_read(folder / CA) as file:
-                if files[CA][1] not in file.read():  # It has two during a rotation.
+                _, ca_pem = files[CA]
+                # Not an exact comparison, since ca.pem has two certificates during a rotation.
+                if ca_pem not in file.read():
                     raise NodeRefusedError(
                         f"{folder / CA} is of another CA; nothing was written. Move it away, or"
                         " choose another --folder"
@@ -65,7 +74,9 @@ def make_ca(folder: Path) -> None:
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror or error}"
         raise NodeRefusedError(f"{reason}; nothing was written") from None
-    new = {name: file for name, file in files.items() if not os.path.lexists(folder / name)}
-    write_files(folder, new, is_for_node=True)
+    missing_files = {
+        name: file for name, file in files.items() if not os.path.lexists(folder / name)
+    }
+    write_files(folder, missing_files, is_for_node=True)
     echo(f"{folder / ISSUER}: keep it secret, and name it in `issuer_file`")
     echo(f"{folder / CA}: give it to clients")

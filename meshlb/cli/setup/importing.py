@@ -1,4 +1,7 @@
-"""The command `meshlb import`: writes what `meshlb.migration` makes of another proxy's files."""
+"""The command `meshlb import`, which converts the configuration of another proxy.
+
+`meshlb.migration` does the conversion; this module writes the result and prints the notes.
+"""
 
 import os
 from collections.abc import Mapping
@@ -24,7 +27,7 @@ KINDS: Final = ("haproxy", "nginx", "ingress", "keepalived", "squid")
 
 
 SHOWN_MAX: Final = 5
-"""The most listeners that a message names; the rest are "others"."""
+"""The most listeners that a message names; further ones become "and others"."""
 
 
 @click.command("import")
@@ -104,9 +107,9 @@ def import_(
     if output is None:
         click.echo(converted.text.encode(), nl=False)  # TOML is UTF-8, whatever the terminal is.
     else:
-        others = [directory / name for name in converted.files]
-        if taken := [path for path in others if os.path.exists(path) and not force]:
-            raise CommandUsageError(f"{taken[0]} exists; --force overwrites it")
+        companion_paths = [directory / name for name in converted.files]
+        if existing := [path for path in companion_paths if os.path.exists(path) and not force]:
+            raise CommandUsageError(f"{existing[0]} exists; --force overwrites it")
         _write(output, converted.text, converted.files)
     _print_notes(converted)
     if strict and converted.notes.has_losses:
@@ -120,42 +123,47 @@ def _print_notes(converted: "Conversion") -> None:
             echo(line, err=True)
     if converted.defaults:
         print_error("defaults of the old proxy that differ here:")
-        for default, instead in converted.defaults.items():
-            echo(f"{default}: {instead}", err=True)
-    if converted.fronted:
+        for default, advice in converted.defaults.items():
+            echo(f"{default}: {advice}", err=True)
+    if converted.fronted:  # These listeners would mistake a proxy in front of them for the client.
         names = ", ".join(converted.fronted[:SHOWN_MAX])
-        more_names = converted.fronted[SHOWN_MAX:]
+        and_others = " and others" if converted.fronted[SHOWN_MAX:] else ""
         print_error(
-            f"is there a proxy in front of {names}{' and others' * bool(more_names)}? Add it to"
+            f"is there a proxy in front of {names}{and_others}? Add it to"
             " `trusted_proxies`: otherwise applications see it as the client, and see the scheme"
             " `http` even if it terminates TLS"
         )
 
 
-def _write(output: Path, text: str, others: Mapping[str, str]) -> None:
-    """Write the new file and its companion files: all of them, or none."""
+def _write(output: Path, text: str, companions: Mapping[str, str]) -> None:
+    """Write the new configuration and its companion files: all of them, or none.
+
+    `companions` maps the name of each file that the configuration needs in its folder to its text.
+    """
     from meshlb.config import json_schema
 
     try:
         if os.path.exists(output) and not output.is_file():  # Such as a pipe.
-            if others:
+            if companions:
                 raise CommandUsageError(
-                    f"{output}: expected a regular file, as {', '.join(others)} must be written"
+                    f"{output}: expected a regular file, as {', '.join(companions)} must be written"
                     " next to it; nothing was written"
                 )
-            target_to_write(output)
+            target_to_write(output)  # As root, this refuses a link that may have been planted.
             output.write_text(text, encoding="utf-8")
             return
-        new = {name: (SECRET, secret.encode()) for name, secret in others.items()}
+        files = {name: (SECRET, content.encode()) for name, content in companions.items()}
+        # Editors validate the configuration with this JSON Schema, to which its first line links.
         if not os.path.lexists(output.with_name(json_schema.FILE_NAME)):
-            new[json_schema.FILE_NAME] = PUBLIC, json_schema.render().encode()
-        new[output.name] = PUSHED | PUBLIC, (json_schema.LINK + text).encode()
-        write_files(output.parent, new)
+            files[json_schema.FILE_NAME] = PUBLIC, json_schema.render().encode()
+        files[output.name] = PUSHED | PUBLIC, (json_schema.LINK + text).encode()
+        write_files(output.parent, files)
     except NodeRefusedError as error:
         raise CommandUsageError(error.message) from None
     except OSError as error:
         raise CommandUsageError(
             f"{error.filename or output}: {error.strerror or error}; nothing was written"
         ) from None
-    for name in new:
-        click.echo(f"{(output.absolute() if name in others else output).parent / name}: written")
+    for name in files:
+        folder = (output.absolute() if name in companions else output).parent
+        click.echo(f"{folder / name}: written")

@@ -1,8 +1,10 @@
 """The commands that set up the first node of a cluster and further ones: init, invite, join.
 
-`init` writes the first node's files, and `invite` prints a token. With that token, `join` fetches a
-member's files, and puts in this machine's addresses and name. These are in `own.toml`, unless an
-operator has moved them into the common file. `meshlb run` needs nothing but the resulting files.
+`init` writes the first node's files, and `invite` prints a token. With that token, `join` fetches
+the files of a member (a node that is already in the cluster), and replaces that member's addresses
+and name with this machine's. Such settings are in the per-node file `own.toml`, unless an operator
+has moved them into `node.toml`, which all nodes share. `meshlb run` needs nothing but the resulting
+files.
 """
 
 import base64
@@ -110,7 +112,7 @@ bind = "{bind}"    # where members reach it
 """
 
 SEEDS_MAX: Final = 7
-"""How many members a new node lists in its `join`."""
+"""The most members that a new node lists in `cluster.join`, as its first contacts."""
 
 folder_option = click.option(
     "--folder",
@@ -191,6 +193,7 @@ def init(
     _check_option("backend", ("pool", "app", "backend", 0, "address"), *backends)
     _check_option("floating", ("cluster", "addresses", 0), *floating)
     check_unused(floating, take_addresses=take_addresses)
+
     local_ip = _local_ip(address)
     tls_line = TLS if tls else ""
     wildcard = "[::]" if ":" in local_ip else "0.0.0.0"
@@ -204,13 +207,19 @@ def init(
             tls=tls_line,
         )
         + (REDIS.format(wildcard=wildcard, tls=tls_line) if redis else "")
-        + (IPV6_LISTENER.format(port=port) if any(":" in each for each in floating) else "")
+        # The starter listener binds only IPv4, so a floating IPv6 address needs a second one.
+        + (
+            IPV6_LISTENER.format(port=port)
+            if any(":" in floating_ip for floating_ip in floating)
+            else ""
+        )
         + listener_and_pool(
             f"0.0.0.0:{port}",
             backends,
             pool_lines=[f"health = {{ path = {json.dumps(health)} }}"] if health else [],
         )
     )
+
     files = _first_files(folder, text, local_ip, tls=tls, redis=redis)
     with new_node(folder, files) as settings:
         token = _token(folder / CONFIG, settings)
@@ -251,7 +260,7 @@ def _first_files(
 
 
 def _environment(folder: Path, local_ip: str, *, has_tls: bool) -> str:
-    """Return the variables with which commands reach the node."""
+    """Return the content of the `environment` file, which tells commands how to reach the node."""
     url = f"{'https' if has_tls else 'http'}://{local_ip}:{ADMIN_PORT}"
     text = f"MESHLB_ADMIN={url}\nMESHLB_TOKEN_FILE={folder}/token\n"
     return f"{text}MESHLB_ADMIN_CA={folder / CA}\n" if has_tls else text
@@ -317,11 +326,14 @@ def join(
         renumbering.renumber(folder, words)
         return
     pairs = words[1:]
-    are_all_pairs = all("=" in each for each in pairs)  # Only OLD=NEW may follow the token.
+    are_all_pairs = all("=" in word for word in pairs)  # Only OLD=NEW may follow the token.
     if not are_all_pairs or (witness and pairs):  # A witness takes the token alone.
         raise CommandUsageError("expected one TOKEN, or --renumber with pairs of addresses")
     changes = renumbering.parse_pairs(pairs)
     refuse_second(folder)
+
+    # Fetch the member's files. The request proves that we have the token's key without revealing
+    # it, and the response is encrypted with that key.
     try:
         invitation = JoinToken.parse(secret_argument(None, None, words[0]) or "")
         if invitation.until < time.time():
@@ -330,6 +342,7 @@ def join(
         files = open_sealed(sealed, invitation.key)
     except InvitationError as error:
         raise NodeRefusedError(str(error)) from None
+
     local_ip = _local_ip(address, to=urlsplit(invitation.members[0]).hostname)
     if witness:
         with new_node(folder, dict(_witness_files(files, local_ip, folder))) as settings:
@@ -338,13 +351,15 @@ def join(
             f"this machine is a witness of {invitation.cluster}; `meshlb members` lists the members"
         )
         return
-    made = _member_files(files, local_ip, folder, is_first=False, changes=changes)
-    with new_node(folder, made) as settings:
+    adapted_files = _member_files(files, local_ip, folder, is_first=False, changes=changes)
+    with new_node(folder, adapted_files) as settings:
         own_facts.warn_of_copied_options(files, folder)
         _refuse_duplicate_name(
             files, settings.node.name, local_ip, will_start=is_service(folder / CONFIG)
         )
-        site_addresses.print_ports(settings)  # The start waits for members behind these ports.
+        # Print the ports before the node starts: its start waits for members, which a firewall
+        # may block.
+        site_addresses.print_ports(settings)
     echo(f"this machine is a node of {invitation.cluster}; `meshlb members` lists the members")
     site_addresses.print_records(settings, local_ip)
 
@@ -352,7 +367,10 @@ def join(
 def init_from(
     files: "InvitationFiles", folder: Path, address: str | None, changes: "Renumbering"
 ) -> None:
-    """Set up the first node of a cluster with the files of a member that no longer exists."""
+    """Set up the first node of a cluster with the files of a member that no longer exists.
+
+    This is how a backup is restored. `files.own` is the address that the member had.
+    """
     from meshlb.cli.setup.own_facts import warn_of_copied_options
 
     local_ip = _local_ip(address, to=files.own)
@@ -368,42 +386,51 @@ def _member_files(
     is_first: bool,
     changes: "Renumbering" = MappingProxyType({}),
 ) -> Files:
-    """Return a member's files, adapted to this machine with the address `local_ip`."""
+    """Return a member's files, adapted to this machine with the address `local_ip`.
+
+    Args:
+        is_first: whether the cluster is being restored, so that there is no member to contact.
+        changes: further addresses of the member, each mapped to that of this machine.
+    """
     from meshlb.cli.setup import own_lines
     from meshlb.cli.setup.own_facts import warn_of_copied_addresses, without_local_backends
     from meshlb.config import json_schema
     from meshlb.text.saved_files import text_of
 
     own_file = files.own_file(folder)
-    own_keys = _keys_to_keep(files, folder)
+    local_key_files = _keys_to_keep(files, folder)
     member_ip = in_brackets(files.own)
     port = _cluster_port(files, own_file)
 
     def adapted(name: str, text: str) -> str:
         if name == ENVIRONMENT:
             text = _with_admin_moved(text, member_ip, local_ip, changes)
-            return _with_paths_in(folder, _leading_to(local_ip, text), files)
+            text = _leading_to(local_ip, text)
+            return _with_paths_in(folder, text, files)
         text = own_lines.with_own_addresses(text, changes)
         if name == own_file:
             text = own_lines.adapt_own_file(text, member_ip, local_ip, socket.gethostname())
-        text = own_lines.with_option(text, "cluster.size", None)  # It was about the first nodes.
+        # `cluster.size` counted the nodes with which the cluster first started.
+        text = own_lines.with_option(text, "cluster.size", None)
         if is_first:
             return own_lines.with_option(text, "cluster.join", [f"{local_ip}:{port}"])
         warn_of_copied_addresses(name, text, local_ip, changes)
         text = without_local_backends(files, name, text)
         return own_lines.with_seeds(text, _seeds(files, port), are_all=True)
 
-    made = {}
+    copies = {}
     for name, (mode, content) in files.content.items():
-        if name in (*own_keys, json_schema.FILE_NAME):
-            continue  # Releases up to 0.4.1 send these too.
-        data = _without_command(name, content)
+        if name in (*local_key_files, json_schema.FILE_NAME):
+            continue  # Releases up to 0.4.1 send these too, but they must not be copied.
+        new_content = _without_command(name, content)
+        # The shared configuration stays unchanged, unless it has the per-node settings too, or
+        # there is no other node.
         if name in (own_file, ENVIRONMENT) or (is_first and name == files.config):
-            with suppress(ValueError):  # The check of the new files names the fault.
-                data = adapted(name, text_of(Path(name), data)).encode()
+            with suppress(ValueError):  # Invalid TOML is reported when the new files are loaded.
+                new_content = adapted(name, text_of(Path(name), new_content)).encode()
         is_main = name == files.config
-        made[CONFIG if is_main else name] = _mode_of_copy(mode, is_main=is_main), data
-    return made
+        copies[CONFIG if is_main else name] = _mode_of_copy(mode, is_main=is_main), new_content
+    return copies
 
 
 def _keys_to_keep(files: "InvitationFiles", folder: Path) -> set[str]:
@@ -416,14 +443,16 @@ def _keys_to_keep(files: "InvitationFiles", folder: Path) -> set[str]:
 
     own_keys = files.own_keys(folder)
     _require(folder, own_keys)
-    shared = redis_keys(files.document(files.config), folder)
-    return own_keys | {name for name in shared if os.path.exists(folder / name)}
+    # Keep the Redis port's certificate and key too, if this machine already has them.
+    redis_key_files = redis_keys(files.document(files.config), folder)
+    return own_keys | {name for name in redis_key_files if os.path.exists(folder / name)}
 
 
 def _cluster_port(files: "InvitationFiles", own_file: str) -> str:
     """Return the port of the member's `cluster.bind`, or the default port."""
     from meshlb.config import paths
 
+    # The per-node file comes first, since it takes precedence.
     binds = (paths.find(files.document(name), "cluster.bind") for name in (own_file, files.config))
     return next((str(bind).rpartition(":")[2] for _, bind in chain(*binds)), str(CLUSTER_PORT))
 
@@ -434,10 +463,10 @@ def _with_admin_moved(
     """Replace the member's addresses with this machine's in the MESHLB_ADMIN line."""
     from meshlb.cli.setup import own_lines
 
-    def moved(line: re.Match[str]) -> str:
+    def replace_in(line: re.Match[str]) -> str:
         return own_lines.moved(own_lines.renumbered(line[0], changes), member_ip, local_ip)
 
-    return re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", moved, environment)
+    return re.sub(r"(?m)^\s*MESHLB_ADMIN\b.*", replace_in, environment)
 
 
 def _mode_of_copy(mode_at_member: int, *, is_main: bool) -> int:
@@ -451,24 +480,33 @@ def _mode_of_copy(mode_at_member: int, *, is_main: bool) -> int:
 
 
 def _seeds(files: "InvitationFiles", port: str) -> list[str]:
-    """Return the addresses of live members, since those that the files name may be gone."""
+    """Return the addresses for `cluster.join`: those of the live members.
+
+    The addresses in the member's files may be out of date. If the member has sent no list, as
+    releases up to 0.3.2 do, use its own address.
+    """
     live = [address for _, address in files.members[:SEEDS_MAX]]
     return live or [f"{in_brackets(files.own)}:{port}"]
 
 
 def _leading_to(local_ip: str, environment: str) -> str:
-    """Point MESHLB_ADMIN at this machine; otherwise `meshlb leave` would stop the inviter."""
-    found = re.search(r"""(?m)^(MESHLB_ADMIN=["']?https?://)(\[.*\]|[\w.-]+)""", environment)
-    if found is None or found[2] in (local_ip, "localhost", "127.0.0.1", "[::1]"):
+    """Point MESHLB_ADMIN at this machine, if it still names another host.
+
+    Otherwise a command such as `meshlb leave` would act on the member that sent the files.
+    """
+    # Group 1 is everything before the host, and group 2 is the host.
+    match = re.search(r"""(?m)^(MESHLB_ADMIN=["']?https?://)(\[.*\]|[\w.-]+)""", environment)
+    if match is None or match[2] in (local_ip, "localhost", "127.0.0.1", "[::1]"):
         return environment
-    echo(f"meshlb: warning: commands use {local_ip}, not {found[2]}; see {ENVIRONMENT}", err=True)
-    return environment.replace(found[0], found[1] + local_ip)
+    echo(f"meshlb: warning: commands use {local_ip}, not {match[2]}; see {ENVIRONMENT}", err=True)
+    return environment.replace(match[0], match[1] + local_ip)
 
 
 def _with_paths_in(folder: Path, environment: str, files: "InvitationFiles") -> str:
     """Make the variables name this machine's copies of the member's files."""
     for path in re.findall(r"(?m)^MESHLB_\w+=(/.*)$", environment):
         if names := [name for name in files.content if path.endswith(f"/{name}")]:
+            # If several names fit the end of the path, the longest is the best match.
             environment = environment.replace(f"={path}\n", f"={folder / max(names, key=len)}\n")
         elif not os.path.exists(path):
             echo(f"meshlb: warning: commands need {path}, which was not copied", err=True)
@@ -476,6 +514,7 @@ def _with_paths_in(folder: Path, environment: str, files: "InvitationFiles") -> 
 
 
 def _require(folder: Path, own_keys: set[str]) -> None:
+    """Refuse to go on unless `folder` has these certificate and key files."""
     if missing := sorted(name for name in own_keys if not os.path.exists(folder / name)):
         raise NodeRefusedError(
             f"each machine has its own {', '.join(missing)}: put those of this one into {folder},"
@@ -489,13 +528,16 @@ def _refuse_duplicate_name(
     """Refuse a name that a live member already has, as that member would reject this node."""
     for member, address in files.members:
         if member == name and address.rpartition(":")[0] != local_ip:
-            text = (
+            message = (
                 f"{address} is already called {name}: give this machine a different name"
                 " (`hostnamectl hostname NAME`)"
             )
+            # If systemd does not start the node right away, the operator can still change the name.
             if will_start:
-                raise NodeRefusedError(f"{text}, and run this command again. Nothing was written")
-            echo(f"meshlb: {text}, or set `node.name`", err=True)
+                raise NodeRefusedError(
+                    f"{message}, and run this command again. Nothing was written"
+                )
+            echo(f"meshlb: {message}, or set `node.name`", err=True)
 
 
 def _witness_files(
@@ -512,27 +554,37 @@ def _witness_files(
     from meshlb.config.own_file import lay_over
     from meshlb.text.saved_files import text_of
 
-    stated: dict[str, Any] = {}
+    merged: dict[str, Any] = {}
     try:
+        # Merge the shared configuration and the per-node file, which may be the same file.
         for name in dict.fromkeys((files.config, files.own_file(folder))):
-            lay_over(stated, tomllib.loads(text_of(Path(name), files.content[name][1])))
-        cluster, port = stated["cluster"], str(stated["cluster"]["bind"]).rpartition(":")[2]
+            lay_over(merged, tomllib.loads(text_of(Path(name), files.content[name][1])))
+        cluster = merged["cluster"]
+        port = str(merged["cluster"]["bind"]).rpartition(":")[2]
     except (ValueError, KeyError):
         message = (
             f"{files.config} of the member at {files.own} is invalid: run `meshlb check` there for"
             " details"
         )
         raise NodeRefusedError(f"{message}. Nothing was written") from None
+
     seeds = [*cluster.get("join", ()), *_seeds(files, port)]
     text = LINK + WITNESS.format(
         data_dir="/var/lib/meshlb" if folder == HOME else "data", bind=f"{local_ip}:{port}"
     )
-    kept = {key: cluster[key] for key in WITNESS_KEEPS if key in cluster}
-    for key, value in {**kept, "join": list(dict.fromkeys(seeds))}.items():
+    copied_options = {key: cluster[key] for key in WITNESS_KEEPS if key in cluster}
+    for key, value in {**copied_options, "join": list(dict.fromkeys(seeds))}.items():
         text += option_line(key, value)
     yield CONFIG, (SECRET, text.encode())
-    named = (cluster.get("secrets_file"), *dict(cluster.get("tls", {})).values())
-    wanted = {os.path.normpath(folder / each) for each in named if isinstance(each, str)}
+
+    # Copy the secrets and TLS files that `[cluster]` names, except for per-machine certificates
+    # and keys, which have to be here already.
+    named_files = (cluster.get("secrets_file"), *dict(cluster.get("tls", {})).values())
+    wanted = {
+        os.path.normpath(folder / file_name)
+        for file_name in named_files
+        if isinstance(file_name, str)
+    }
     own_keys = files.own_keys(folder)
     _require(folder, {name for name in own_keys if os.path.normpath(folder / name) in wanted})
     for name, (_, content) in files.content.items():
@@ -541,7 +593,7 @@ def _witness_files(
 
 
 def _without_command(name: str, content: bytes) -> bytes:
-    """Return a member's file without `node.dns_command`, which only this machine may set."""
+    """Return a member's file without `node.dns_command`; each machine has to set that itself."""
     from meshlb.cli.setup.own_lines import with_option
     from meshlb.config import includes, paths
     from meshlb.config.dns_command import OPTION
@@ -576,17 +628,21 @@ def _local_ip(address: str | None, to: str | None = None) -> str:
 
 
 def own_address(to: str | None = None) -> str:
-    """Return the address by which this machine reaches `to`, or the Internet; nothing is sent.
+    """Return the address by which this machine reaches `to`, or by default the Internet.
+
+    Connecting a UDP socket makes the kernel choose a source address, and sends nothing.
 
     Raises:
         CommandUsageError: there is no route.
     """
-    place = to or "192.0.2.1"
+    destination = (
+        to or "192.0.2.1"
+    )  # Reserved for documentation, so it normally takes the default route.
     try:
         with socket.socket(
-            socket.AF_INET6 if ":" in place else socket.AF_INET, socket.SOCK_DGRAM
+            socket.AF_INET6 if ":" in destination else socket.AF_INET, socket.SOCK_DGRAM
         ) as sock:
-            sock.connect((place, CLUSTER_PORT))
+            sock.connect((destination, CLUSTER_PORT))
             return str(sock.getsockname()[0])
     except OSError:
         raise CommandUsageError(
@@ -595,19 +651,20 @@ def own_address(to: str | None = None) -> str:
         ) from None
 
 
-def _check_option(option: str, place: "OptionPath", *values: str | None) -> None:
-    """Raise `CommandUsageError` if a value is not valid for the configuration option `place`."""
+def _check_option(option: str, option_path: "OptionPath", *values: str | None) -> None:
+    """Refuse the values of `--option` that are invalid for the setting at `option_path`."""
     from meshlb.config import Settings, paths
 
-    kind = paths.at(Settings, place)
-    for given in (each for each in values if each is not None):
+    value_type = paths.at(Settings, option_path)
+    for text in (value for value in values if value is not None):
         try:
-            kind.read(given, Path())
+            value_type.read(text, Path())
         except ValueError:
-            raise CommandUsageError(f"--{option} {given}: expected {kind.allowed}") from None
+            raise CommandUsageError(f"--{option} {text}: expected {value_type.allowed}") from None
 
 
 def _token(config: Path, settings: "Settings") -> str:
+    """Return a token for `meshlb join`, which names the admin API of the node with `settings`."""
     from meshlb.admin.commands.invitations import invite, inviting_secret, secret_in_use
     from meshlb.config.credential_files import known_revoked
     from meshlb.model import Address
@@ -630,6 +687,13 @@ def _token(config: Path, settings: "Settings") -> str:
 
 
 def _request_files(members: Sequence[str], until: int, proof: str) -> bytes:
+    """Return the encrypted files from the first member that sends them.
+
+    Args:
+        members: the URLs of the members' admin APIs.
+        until: when the token expires, as a Unix time.
+        proof: shows that this machine has the token.
+    """
     refusal = NodeRefusedError("the token names no member")
     for member in members:
         try:
@@ -652,6 +716,7 @@ def _secret(path: Path, *, is_for_urls: bool = False) -> bytes:
     """Return the content of `path`, or a new secret if there is no such file."""
     if not os.path.exists(path):
         secret = os.urandom(CLUSTER_SECRET_BYTES)
+        # Base64 may contain `+` and `/`, which are awkward in a `redis://` URL.
         return (secret.hex().encode() if is_for_urls else base64.b64encode(secret)) + b"\n"
     try:
         with open_to_read(path) as file:

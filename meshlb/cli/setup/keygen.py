@@ -33,6 +33,7 @@ def keygen(kubernetes: str | None, output: Path | None) -> None:
             raise CommandUsageError("expected either --output or --kubernetes, not both")
         if os.path.lexists(output):
             raise CommandUsageError(f"{output} exists, and was kept; choose another name")
+        # In a node's folder, the node has to read the file too, by way of its group.
         mode = SECRET if node_folder_of(output.parent) else PRIVATE
         write_files(output.parent, {output.name: (mode, f"{secret}\n".encode())})
         echo(f"{output}: written")
@@ -57,7 +58,7 @@ def new_secret() -> str:
             return secret
 
 
-async def _create(where: str, secret: str) -> bool:
+async def _create(secret_name: str, secret: str) -> bool:
     """Create the Secret NAMESPACE/NAME; return False if it exists."""
     from meshlb.config.schema import KubernetesSettings
     from meshlb.kubernetes.api import Api, ApiError
@@ -65,17 +66,22 @@ async def _create(where: str, secret: str) -> bool:
     api = Api(KubernetesSettings())
     if not api.url:
         raise click.ClickException("--kubernetes works only in a pod; use `kubectl create secret`")
-    namespace, name = where.split("/")
+    namespace, name = secret_name.split("/")
     tokens = {key: os.urandom(CLUSTER_SECRET_BYTES).hex() for key in ("token", "read-token")}
     keys = {"secret": secret, **tokens}
-    new = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": keys}
+    manifest = {
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": name},
+        "stringData": keys,
+    }
     try:
-        await api.create(f"/api/v1/namespaces/{namespace}/secrets", new)
+        await api.create(f"/api/v1/namespaces/{namespace}/secrets", manifest)
     except ApiError as error:
         # Contention on a resource quota also gives status 409.
         if error.status == HTTPStatus.CONFLICT and "already exists" in str(error):
             return False
-        raise click.ClickException(f"cannot create the Secret {where}: {error}") from error
+        raise click.ClickException(f"cannot create the Secret {secret_name}: {error}") from error
     finally:
         await api.aclose()
     return True

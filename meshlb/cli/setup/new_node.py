@@ -1,6 +1,7 @@
-"""A new node on this machine: its files, and its start.
+"""Writes the files of a new node on this machine, and starts it through systemd.
 
-Nothing is written until all files are valid, so a corrected command can simply be run again.
+`meshlb init` and `meshlb join` use this. Nothing is put in place until all files are valid, so a
+corrected command can simply be run again.
 """
 
 import os
@@ -41,8 +42,9 @@ REASON_LINES: Final = 3
 def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
     """Write the files of a node, private to it, and start it if it has a systemd unit.
 
-    `files` maps each name, including the configuration's, to a mode and the content. The block
-    gets the node's settings; an error raised there leaves everything as it was.
+    `files` maps the name of each file, including the configuration, to its mode and content. The
+    block gets the node's settings while the files are still temporary drafts. An error raised there
+    leaves everything as it was; otherwise the node starts when the block ends.
 
     Raises:
         NodeRefusedError, CommandUsageError: the node cannot be set up; nothing was written.
@@ -52,26 +54,33 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
     from meshlb.errors import ConfigError
 
     config = folder / CONFIG
-    new_folders = [each for each in (folder, *folder.parents) if not os.path.exists(each)]
-    is_linked = files[CONFIG][1].startswith(json_schema.LINK.encode())
-    if is_linked and not os.path.lexists(folder / json_schema.FILE_NAME):
+    new_folders = [
+        directory for directory in (folder, *folder.parents) if not os.path.exists(directory)
+    ]
+    # For editors, write the JSON Schema that the configuration's first line links to.
+    _, config_content = files[CONFIG]
+    links_to_schema = config_content.startswith(json_schema.LINK.encode())
+    if links_to_schema and not os.path.lexists(folder / json_schema.FILE_NAME):
         files = {**files, json_schema.FILE_NAME: (PUBLIC, json_schema.render().encode())}
+
     try:
-        if taken := [name for name in files if _is_another(folder / name, files[name][1])]:
+        # Identical files may exist, so that an interrupted set-up can be repeated.
+        conflicts = [name for name in files if _is_another(folder / name, files[name][1])]
+        if conflicts:
             raise NodeRefusedError(
-                f"{folder} already has {', '.join(taken)} from another node; nothing was changed."
-                " Start that node, or move its files away"
+                f"{folder} already has {', '.join(conflicts)} from another node; nothing was"
+                " changed. Start that node, or move its files away"
             )
         folder.mkdir(parents=True, exist_ok=True)
         with writing_files(folder, files, is_for_node=True):
-            settings = load(DraftPath(config))
+            settings = load(DraftPath(config))  # This reads the drafts.
             if is_service(config):
                 _check_ports(settings)
             yield settings
     except BaseException as error:
-        for each in new_folders:
+        for directory in new_folders:
             with suppress(OSError):
-                each.rmdir()
+                directory.rmdir()
         if isinstance(error, ConfigError):
             raise CommandUsageError(
                 "\nmeshlb: ".join([*error.faults, "nothing was written"])
@@ -85,16 +94,19 @@ def new_node(folder: Path, files: Files) -> Iterator["Settings"]:
 
 
 def has_node(folder: Path) -> bool:
-    """Complete an interrupted write, and return whether the set-up in `folder` is complete.
+    """Return whether the set-up of a node in `folder` is complete.
 
-    A set-up whose systemd unit is not active counts as incomplete, so a command may resume it.
+    First this completes any write of the node's files that was interrupted. A set-up whose systemd
+    unit is not active counts as incomplete, so that a command may resume it.
     """
     from meshlb.config.drafts import recover
 
     config = folder / CONFIG
     with suppress(OSError):
         recover(config)
-    return os.path.exists(config) and not (is_service(config) and not _is_active())
+    if not os.path.exists(config):
+        return False
+    return not is_service(config) or _is_active()
 
 
 def refuse_second(folder: Path) -> None:
@@ -138,8 +150,8 @@ def is_service(config: Path) -> bool:
 
 def _is_active() -> bool:
     """Return whether systemd runs the node, or is about to."""
-    done = subprocess.run(["systemctl", "is-active", UNIT], capture_output=True, text=True)
-    return done.stdout.strip() not in ("inactive", "failed")
+    result = subprocess.run(["systemctl", "is-active", UNIT], capture_output=True, text=True)
+    return result.stdout.strip() not in ("inactive", "failed")
 
 
 def _check_ports(settings: "Settings") -> None:
@@ -150,12 +162,13 @@ def _check_ports(settings: "Settings") -> None:
     try:
         try_out(settings)
     except ListenError as error:
-        who = "; `ss -ltnup` shows which process has it" if "in use" in str(error) else ""
-        if click.get_current_context().command.name != "init" and (
-            missing := missing_addresses(settings)
-        ):
-            who += f"; if it is a member's address, add {missing[0]}=NEW to this command"
-        raise NodeRefusedError(f"{error}{who}. Nothing was written") from None
+        hint = "; `ss -ltnup` shows which process has it" if "in use" in str(error) else ""
+        # Except with `init`, the settings come from another machine, and may have its addresses.
+        if click.get_current_context().command.name != "init":
+            missing = missing_addresses(settings)
+            if missing:
+                hint += f"; if it is a member's address, add {missing[0]}=NEW to this command"
+        raise NodeRefusedError(f"{error}{hint}. Nothing was written") from None
 
 
 def _start(config: Path) -> None:
@@ -164,13 +177,15 @@ def _start(config: Path) -> None:
         click.echo(f"{config} is written; start the node with: meshlb run {config}", err=True)
         return
     start_service(config, "enable")
-    _flush_enabling()  # A set-up is not resumed once its node has run.
+    # Make the unit's enabling survive a power cut before the node runs: after that, the set-up is
+    # not resumed.
+    _flush_enabling()
     start_service(config, "start")
     click.echo(f"{config} is written, and the node is started", err=True)
 
 
 def _flush_enabling() -> None:
-    """Flush the link that starts the node at boot, which `systemctl` leaves in the cache."""
+    """Sync the symlink that starts the node at boot to disk, which `systemctl` does not do."""
     from meshlb.store.files import flush_names
 
     with suppress(OSError):
@@ -189,16 +204,20 @@ def disable_service() -> bool:
 
 
 def _wait_for_start(systemctl: "subprocess.Popen[bytes]") -> bool:
-    """Wait for as long as the node's start advances, and return whether it has succeeded."""
+    """Wait for `systemctl` as long as the node makes progress; return whether it succeeded."""
     from meshlb.net.start_progress import StartProgress
 
     progress = None
     while True:
         with suppress(subprocess.TimeoutExpired):
             return systemctl.wait(START_S_MAX) == 0
+        # A whole `START_S_MAX` has passed. Keep waiting only if the node's process is still
+        # advancing.
         if progress is None:
-            show = ["systemctl", "show", "--property=MainPID", "--value", UNIT]
-            progress = StartProgress(int(subprocess.run(show, capture_output=True).stdout or 0))
+            show_pid_command = ["systemctl", "show", "--property=MainPID", "--value", UNIT]
+            progress = StartProgress(
+                int(subprocess.run(show_pid_command, capture_output=True).stdout or 0)
+            )
         if not progress.pid or not progress.has_advanced():
             return False
 
@@ -211,9 +230,15 @@ def start_service(config: Path, *verb: str) -> None:
                 return
         finally:
             systemctl.kill()
-    log = ["journalctl", "--quiet", f"--unit={UNIT}", f"--lines={REASON_LINES}", "--output=cat"]
+    log_command = [
+        "journalctl",
+        "--quiet",
+        f"--unit={UNIT}",
+        f"--lines={REASON_LINES}",
+        "--output=cat",
+    ]
     with suppress(OSError):
-        subprocess.run([*log, "--no-pager"], stdout=2)
+        subprocess.run([*log_command, "--no-pager"], stdout=2)
     raise NodeRefusedError(
         f"{config} is written, but the node did not start: see above. After fixing that, run"
         f" `systemctl restart {UNIT}`"

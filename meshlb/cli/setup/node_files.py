@@ -1,7 +1,9 @@
 """Gives the files in a node's folder the owner and the mode that the node needs.
 
 The node usually runs as another user than the commands. So a file that root writes to /etc/meshlb
-gets that folder's owner and group, whatever the umask is. Imports are few, for `meshlb reload`.
+gets that folder's owner and group, whatever the umask is.
+
+This module imports little at the top, so that `meshlb reload` starts quickly.
 """
 
 import os
@@ -25,13 +27,15 @@ CONFIG: Final = "node.toml"
 """The name of a node's configuration file in its folder."""
 
 ENVIRONMENT: Final = "environment"
+"""The name of the file with the variables that tell commands how to reach the node."""
 
 PRIVATE: Final = 0o600
 """The mode of a secret that is not for the node."""
 SECRET: Final = 0o640
+"""The mode of a secret that the node reads by way of its group."""
 PUBLIC: Final = 0o644
 PUSHED: Final = 0o660
-"""The mode of the configuration, which the node overwrites at a push."""
+"""The mode of the configuration, which the node overwrites at a `meshlb push`."""
 
 Files = Mapping[str, tuple[int, bytes]]
 """Files to write, by relative path: `{"token": (0o640, content)}`."""
@@ -48,11 +52,11 @@ def write_files(folder: Path, files: Files, *, is_for_node: bool = False) -> Non
 
 @contextmanager
 def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> Iterator[None]:
-    """Write drafts of `files`, and put them in place unless the block raises an error.
+    """Write `files` as temporary drafts, and put them in place unless the block raises an error.
 
     An existing file keeps its owner and mode. In or below a node's folder, new files and folders
-    get that folder's owner and group; `is_for_node` declares `folder` to be one. Elsewhere they
-    belong to the caller, and the umask applies.
+    get that folder's owner and group; `is_for_node` declares `folder` to be a node's folder.
+    Elsewhere they belong to the caller, and the umask applies.
 
     Raises:
         NodeRefusedError: a file cannot be written, and none was.
@@ -60,21 +64,25 @@ def writing_files(folder: Path, files: Files, *, is_for_node: bool = False) -> I
     from meshlb.config.drafts import NewFile, drafts
 
     folder = folder.absolute()
-    home = folder if is_for_node else node_folder_of(folder)
+    node_folder = folder if is_for_node else node_folder_of(folder)
     # The umask can only be read by setting it, so set a strict one and restore the old at once.
     os.umask(umask := os.umask(0o077))
     try:
-        # `allowed` masks the modes of new files: a node's folder ignores the umask.
-        owner, allowed = (_owner_in(home.stat()), 0o777) if home else (None, 0o777 & ~umask)
-        new = {
+        if node_folder:
+            owner = _owner_in(node_folder.stat())
+            allowed_bits = 0o777  # A node's folder ignores the umask.
+        else:
+            owner = None
+            allowed_bits = 0o777 & ~umask
+        new_files = {
             folder / name: NewFile.in_place_of(folder / name, content)
             if os.path.exists(folder / name)
-            else NewFile(content, mode & allowed, None if mode == PRIVATE else owner)
+            else NewFile(content, mode & allowed_bits, None if mode == PRIVATE else owner)
             for name, (mode, content) in files.items()
         }
-        with drafts((home or folder) / CONFIG, new) as made:
+        with drafts((node_folder or folder) / CONFIG, new_files) as staged:
             yield
-            made.commit()
+            staged.commit()
     except OSError as error:
         reason = f"{error.filename or folder}: {error.strerror or error}"
         raise NodeRefusedError(f"{reason}; nothing was written") from None
@@ -84,17 +92,22 @@ def _owner_in(folder: os.stat_result) -> tuple[int, int]:
     """Return a folder's uid and gid for `chown`, with -1 for any that the caller may not set."""
     if os.geteuid() == 0:
         return folder.st_uid, folder.st_gid
-    return -1, folder.st_gid if folder.st_gid in os.getgroups() else -1
+    gid = folder.st_gid if folder.st_gid in os.getgroups() else -1
+    return -1, gid
 
 
 def node_folder_of(folder: Path) -> Path | None:
-    """Return the node folder (`HOME`, or one made by `init` or `join`) that contains `folder`."""
+    """Return the node's folder that is or contains `folder`; None if there is none.
+
+    A node's folder is `HOME`, or one that `meshlb init` or `meshlb join` has set up.
+    """
     folder = Path(os.path.abspath(folder))
-    for each in (folder, *folder.parents):
-        is_made = all(os.path.exists(each / name) for name in (CONFIG, ENVIRONMENT))
-        is_made = is_made and not each.stat().st_mode & stat.S_IWOTH  # Anybody can fill /tmp.
-        if os.path.realpath(each) == os.path.realpath(HOME) or is_made:
-            return each
+    for candidate in (folder, *folder.parents):
+        is_set_up = all(os.path.exists(candidate / name) for name in (CONFIG, ENVIRONMENT))
+        # Distrust a world-writable folder: anybody can put such files into /tmp.
+        is_set_up = is_set_up and not candidate.stat().st_mode & stat.S_IWOTH
+        if os.path.realpath(candidate) == os.path.realpath(HOME) or is_set_up:
+            return candidate
     return None
 
 
@@ -103,8 +116,8 @@ def local_folder() -> Path | None:
     context = click.get_current_context()
     # The command talks to the local node unless `--admin` or the user's environment names one.
     # In the latter case `NAMED_IN` is None; see `find_own_node`.
-    is_typed = context.get_parameter_source("admin") is ParameterSource.COMMANDLINE
-    is_local = context.meta.get(NAMED_IN) and not is_typed
+    has_admin_option = context.get_parameter_source("admin") is ParameterSource.COMMANDLINE
+    is_local = context.meta.get(NAMED_IN) and not has_admin_option
     # `own.toml` has the settings that differ from node to node.
     has_files = any(os.path.exists(HOME / name) for name in (CONFIG, "own.toml"))
     return HOME if is_local and has_files else None
@@ -115,10 +128,10 @@ def letting_node_read(client: "AdminClient", config: Path | None = None) -> Iter
     """Let the local node read the files in its folder that its configuration or `config` names.
 
     Editors and `openssl` often make files that only root can read. Links are skipped, because the
-    node's user may have made them; the node reports any file that it still cannot read. Read-only
-    folders are made writable only for a push, that is, if `config` is given.
+    node's user may have made them; the node reports any file that it still cannot read. `config` is
+    the file of a `meshlb push`. Only if it is given are read-only folders made writable.
 
-    Even a dry run needs this access, so it is revoked if `client` changes nothing in the block.
+    Even a dry run needs this access. It is revoked afterwards if `client` has changed nothing.
     """
     folder = (config and node_folder_of(config.parent)) or local_folder()
     if folder is None:
@@ -143,7 +156,7 @@ def report_shared(shared: SharedFiles) -> None:
 def refresh_schema() -> None:
     """Update the JSON Schema file in the local node's folder, if there is one."""
     if (folder := local_folder()) is not None:
-        from meshlb.config import json_schema  # Slow.
+        from meshlb.config import json_schema  # Slow to import.
 
         if os.path.isfile(folder / json_schema.FILE_NAME):
             with suppress(NodeRefusedError):
@@ -155,60 +168,86 @@ def share_named_files(folder: Path, config: Path, *, is_for_push: bool = True) -
     """Give the node access to the files in `folder`, as `letting_node_read` describes."""
     shared: SharedFiles = {}
     with suppress(OSError):
-        about = folder.stat()
-        if (about.st_uid, about.st_gid) == (os.geteuid(), os.getegid()):
+        folder_stat = folder.stat()
+        if (folder_stat.st_uid, folder_stat.st_gid) == (os.geteuid(), os.getegid()):
             return shared  # The node runs as the caller.
-        wanted = 0o070 if is_for_push else 0o050
-        shared |= _share(folder, folder / CONFIG, wanted)
-        if any(_lacking(each.lstat(), about, wanted) for each in folder.rglob("*")):
-            from meshlb.config.attached_files import needed_by  # Slow.
+        wanted_bits = 0o070 if is_for_push else 0o050  # The group's rwx, or r-x.
+        shared |= _share(folder, folder / CONFIG, wanted_bits)
+        # Finding the files that the configuration names takes a slow import, so first check
+        # whether any file lacks a permission at all.
+        if any(_lacking(path.lstat(), folder_stat, wanted_bits) for path in folder.rglob("*")):
+            from meshlb.config.attached_files import needed_by
 
             for name in dict.fromkeys([*needed_by(folder / CONFIG), *needed_by(config)]):
-                shared = _share(folder, folder / name, wanted) | shared
+                # If a path occurs twice, keep its first entry, which has the original mode.
+                shared = _share(folder, folder / name, wanted_bits) | shared
     return shared
 
 
 def _lacking(
-    about: os.stat_result, folder: os.stat_result, wanted: int, *, is_config: bool = False
+    file_stat: os.stat_result,
+    folder_stat: os.stat_result,
+    wanted_bits: int,
+    *,
+    is_config: bool = False,
 ) -> int:
-    """Return the group bits (like 0o040) that the node needs; 0 if it lacks none in `wanted`.
+    """Return the group bits (like 0o040) that the node needs on a file or subfolder.
 
-    `about` describes a file or subfolder in the node's `folder`. All permissions are compared in
-    the group's position: `>> 3` moves the owner's bits there, and `<< 3` those of others.
+    Return 0 if the node lacks none of the needed bits in `wanted_bits`, or if the file is to be
+    left alone. `folder_stat` describes the node's folder. All permissions are compared in the
+    group's position: `>> 3` moves the owner's bits there, and `<< 3` those of others.
     """
-    is_folder = stat.S_ISDIR(about.st_mode)
-    if not (is_folder or (stat.S_ISREG(about.st_mode) and about.st_nlink == 1)):
-        return 0
-    if about.st_uid != os.geteuid() or about.st_gid not in (folder.st_gid, os.getegid()):
-        return 0  # Somebody has chosen its owner.
+    is_folder = stat.S_ISDIR(file_stat.st_mode)
+    if not (is_folder or (stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink == 1)):
+        return 0  # Leave symbolic links, hard links and special files alone.
+    if file_stat.st_uid != os.geteuid():
+        return 0  # Somebody has given it another owner on purpose.
+    if file_stat.st_gid not in (folder_stat.st_gid, os.getegid()):
+        return 0  # Or another group.
+
     # Grant no more than the node has on its folder. If root or the caller owns that, the node has
     # the group's rights; any other owner is taken to be the node's user.
-    granted = folder.st_mode if folder.st_uid in (0, about.st_uid) else folder.st_mode >> 3
-    is_pushed = is_config and about.st_mode & stat.S_IWUSR
-    # It needs rwx on a folder, rw on a configuration that a push may overwrite, and otherwise r.
-    needed = granted & (0o070 if is_folder else 0o060 if is_pushed else 0o040)
-    # It now has the group's rights if the file is in the folder's group, else those of others.
-    present = about.st_mode if about.st_gid == folder.st_gid else about.st_mode << 3
-    if is_config:  # Making it read-only is the way to refuse pushes.
-        wanted &= ~0o020
-    return needed if needed & wanted & ~present else 0
+    if folder_stat.st_uid in (0, file_stat.st_uid):
+        folder_rights = folder_stat.st_mode
+    else:
+        folder_rights = folder_stat.st_mode >> 3
+    is_writable_config = is_config and file_stat.st_mode & stat.S_IWUSR
+    if is_folder:
+        needed = folder_rights & 0o070
+    elif is_writable_config:  # A push may overwrite it.
+        needed = folder_rights & 0o060
+    else:
+        needed = folder_rights & 0o040
+
+    # So far, the node has the group's rights if the file is in the folder's group, and otherwise
+    # those of others.
+    is_in_group = file_stat.st_gid == folder_stat.st_gid
+    present = file_stat.st_mode if is_in_group else file_stat.st_mode << 3
+    if is_config:
+        # An operator makes the configuration read-only to refuse pushes, so a missing write bit is
+        # no reason to change it.
+        wanted_bits &= ~0o020
+    return needed if needed & wanted_bits & ~present else 0
 
 
-def _share(folder: Path, path: Path, wanted: int) -> SharedFiles:
+def _share(folder: Path, path: Path, wanted_bits: int) -> SharedFiles:
     """Give the node access to `path`, and to the folders on the way to it."""
     shared = {}
-    top = folder.stat()
+    folder_stat = folder.stat()
     with suppress(OSError):
-        for reached, descriptor in _way_to(path, folder):
-            about = os.fstat(descriptor)
-            if needed := _lacking(about, top, wanted, is_config=reached == folder / CONFIG):
-                os.fchown(descriptor, *_owner_in(top))
-                shared[reached] = about
-                os.fchmod(descriptor, about.st_mode & ~stat.S_ISUID | needed)
+        for step_path, descriptor in _way_to(path, folder):
+            file_stat = os.fstat(descriptor)
+            if needed_bits := _lacking(
+                file_stat, folder_stat, wanted_bits, is_config=step_path == folder / CONFIG
+            ):
+                os.fchown(descriptor, *_owner_in(folder_stat))
+                shared[step_path] = file_stat
+                os.fchmod(descriptor, file_stat.st_mode & ~stat.S_ISUID | needed_bits)
     return shared
 
 
 def _unshare(folder: Path, shared: SharedFiles) -> None:
+    """Restore the former owners and modes, unless a file has been replaced meanwhile."""
     for path, before in shared.items():
         with suppress(OSError):
             for _, descriptor in _way_to(path, folder):
@@ -220,12 +259,15 @@ def _unshare(folder: Path, shared: SharedFiles) -> None:
 
 
 def _way_to(path: Path, folder: Path) -> Iterator[tuple[Path, int]]:
-    """Yield each step from `folder` to `path`, with an open descriptor; follow no link."""
+    """Yield the path and an open descriptor for each component from `folder` down to `path`.
+
+    Symbolic links are not followed: they raise `OSError`.
+    """
     with ExitStack() as stack:
         stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
-        reached = folder
+        step_path = folder
         for part in path.relative_to(folder).parts:
             flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-            reached = reached / part
+            step_path = step_path / part
             stack.callback(os.close, descriptor := os.open(part, flags, dir_fd=descriptor))
-            yield reached, descriptor
+            yield step_path, descriptor

@@ -1,7 +1,8 @@
-"""Handles the options that are true only of the inviting machine, when a new one joins.
+"""Deals with options that apply only to the member whose files `meshlb join` copies.
 
-For example, a member's own file may say that it reaches a common backend at 127.0.0.1, which is
-removed from the copy. Its `node.zone` may be right for the new machine too, and gets a warning.
+For example, the member's per-node file (`node.own_file`) may say that it reaches one of the
+cluster's backends at 127.0.0.1. That address is removed from the copy. Its `node.zone` may or may
+not be right for the new machine too, so that option only gets a warning.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,17 +20,24 @@ MAY_BE_SHARED: Final = ("node.zone", "admin.tls.names", "redis.tls.names", "pubs
 """Options whose values may or may not fit the new machine too; only the operator knows."""
 
 LOCAL: Final = ("unix:", "127.", "[::1]:", "localhost:")
+"""The prefixes of backend addresses that work only on the same machine."""
 
 
-def warn_of_copied_addresses(name: str, text: str, own: str, changes: Renumbering) -> None:
-    """Warn if DNS would name the new machine by an address of the member.
+def warn_of_copied_addresses(name: str, text: str, local_ip: str, changes: Renumbering) -> None:
+    """Warn if `dns.addresses` would give clients the member's address for the new machine.
 
     Leaving the option out would be no better, as its default is usually a private address.
+
+    Args:
+        name, text: the name and the content of the copied file.
+        local_ip: the address of the new machine.
+        changes: the OLD=NEW pairs of the command line.
     """
-    chosen, pairs = {ip_address(own.strip("[]")), *changes.values()}, []
+    own_addresses = {ip_address(local_ip.strip("[]")), *changes.values()}
+    pairs = []
     for _, address in paths.find(includes.document_of(text.encode()), "dns.addresses.*"):
-        with suppress(ValueError):  # The check of the new files names the fault.
-            if ip_address(address) not in chosen:
+        with suppress(ValueError):  # An invalid address is reported when the new files are loaded.
+            if ip_address(address) not in own_addresses:
                 pairs.append(f"{address}=NEW")
     if pairs:
         echo(
@@ -41,29 +49,47 @@ def warn_of_copied_addresses(name: str, text: str, own: str, changes: Renumberin
 
 
 def without_local_backends(files: InvitationFiles, name: str, text: str) -> str:
-    """Remove the addresses by which the member reaches common backends on its own machine."""
-    others = (files.document(each) for each in files.content if each != name)
-    remote = {key for each in others for key, at in _backends(each) if not at.startswith(LOCAL)}
-    own = list(_backends(files.document(name)))
-    needed = {address for key, address in own if key not in remote}  # These have no other address.
-    for key, address in own:
-        if address not in needed and address.startswith(LOCAL):
+    """Remove the local addresses by which the member reaches backends on its own machine.
+
+    `text` is the content of the file `name`. An address is removed only if another of the member's
+    files gives the backend an address that works from other machines.
+    """
+    other_documents = (
+        files.document(file_name) for file_name in files.content if file_name != name
+    )
+    remote_backends = {
+        key
+        for document in other_documents
+        for key, address in _backends(document)
+        if not address.startswith(LOCAL)
+    }
+    backends = list(_backends(files.document(name)))
+    # The backends at these addresses have no other address.
+    needed_addresses = {address for key, address in backends if key not in remote_backends}
+    for key, address in backends:
+        if address not in needed_addresses and address.startswith(LOCAL):
             echo(f"the address {address} of backend {key} was not copied to {name}", err=True)
             found = paths.find(includes.document_of(text.encode()), "pool.*.backend.*.address")
-            text = edited(text, {place: None for place, each in found if each == address})
+            text = edited(
+                text, {option_path: None for option_path, value in found if value == address}
+            )
     return text
 
 
 def _backends(document: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    for place, table in paths.find(document, "pool.*.backend.*"):
+    """Yield ("POOL/BACKEND", address) for each backend with an address in a parsed file."""
+    for option_path, table in paths.find(document, "pool.*.backend.*"):
         if isinstance(table, dict) and "address" in table:
-            yield f"{place[1]}/{table.get('name', table['address'])}", str(table["address"])
+            yield f"{option_path[1]}/{table.get('name', table['address'])}", str(table["address"])
 
 
-def warn_of_copied_options(files: InvitationFiles, folder: Path, *also: str) -> None:
-    """Name the member's options for which only the operator knows this machine's value."""
+def warn_of_copied_options(files: InvitationFiles, folder: Path, *more_options: str) -> None:
+    """Warn of copied options for which only the operator knows this machine's value.
+
+    These are `MAY_BE_SHARED`, and the options in `more_options`.
+    """
     name = files.own_file(folder)
-    for option in (*MAY_BE_SHARED, *also):
+    for option in (*MAY_BE_SHARED, *more_options):
         if any(paths.find(files.document(name), option)):
             echo(f"meshlb: warning: `{option}` is from {files.own}; check it in {name}", err=True)
     if name != files.config and any(paths.find(files.document(files.config), "dns.addresses")):

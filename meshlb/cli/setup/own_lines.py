@@ -1,5 +1,7 @@
-"""Edits the lines of a configuration that are about one machine: its name, addresses and seeds.
+"""Edits the options of a TOML configuration that are about one machine.
 
+These are its name, its addresses, and its seeds: the members in `cluster.join`, which it contacts
+first. `meshlb join` uses this to adapt a member's files, and `--renumber` to follow new addresses.
 Comments and layout are preserved. Invalid TOML raises `ValueError`.
 """
 
@@ -18,11 +20,13 @@ from meshlb.config.own_file import ADDED_SEEDS
 from meshlb.config.paths import OptionPath, find
 
 Renumbering = Mapping[IPv4Address | IPv6Address, IPv4Address | IPv6Address]
+"""Maps old IP addresses to new ones."""
 
 OWN_ADDRESSES: Final = frozenset(("bind", "advertise", "addresses", "names"))
 """The keys, in any table, that say where this machine is reached."""
 
 _address = re.compile(r"(?i)(?<![\w.])(?:\d+(?:\.\d+){3}|[0-9a-f]*:[0-9a-f]*:[0-9a-f:]*)(?![\w.])")
+"""Matches what looks like an IPv4 or IPv6 address, unless it is part of a longer word."""
 
 
 def edited(text: str, values: Mapping[OptionPath, object]) -> str:
@@ -40,51 +44,75 @@ def edited(text: str, values: Mapping[OptionPath, object]) -> str:
 
 def with_option(text: str, option: str, value: object) -> str:
     """Replace an option such as `node.name`, if `text` has it; None removes it."""
-    return edited(text, {place: value for place, _ in find(tomllib.loads(text), option)})
+    return edited(
+        text, {option_path: value for option_path, _ in find(tomllib.loads(text), option)}
+    )
 
 
-def adapt_own_file(text: str, before: str, own: str, name: str) -> str:
-    """Adapt the file of the member at `before` for the machine `name` with the address `own`."""
-    values = {place: moved(old, before, own) for place, old in _own_values(tomllib.loads(text))}
+def adapt_own_file(text: str, before: str, new_ip: str, name: str) -> str:
+    """Adapt the per-node file of the member at `before` for the machine `name` at `new_ip`."""
+    values = {
+        option_path: moved(value, before, new_ip)
+        for option_path, value in _own_values(tomllib.loads(text))
+    }
     return with_option(edited(text, values), "node.name", name)
 
 
-def moved(value: str, before: str, own: str) -> str:
-    """Replace the address `before` with `own`, of either IP version; IPv6 is in brackets."""
-    value = re.sub(rf"(?<![\w.]){re.escape(before)}(?=:)", own, value)
-    return renumbered(value, {ip_address(before.strip("[]")): ip_address(own.strip("[]"))})
+def moved(value: str, before: str, new_ip: str) -> str:
+    """Replace the address `before` with `new_ip`, which may be of another IP version.
+
+    IPv6 addresses are given in brackets.
+    """
+    # Before a port, the brackets have to be replaced too; elsewhere an address has none.
+    value = re.sub(rf"(?<![\w.]){re.escape(before)}(?=:)", new_ip, value)
+    return renumbered(value, {ip_address(before.strip("[]")): ip_address(new_ip.strip("[]"))})
 
 
 def with_own_addresses(text: str, changes: Renumbering) -> str:
     """Replace addresses in the options that say where this machine is reached."""
     found = _own_values(tomllib.loads(text))
-    return edited(text, {at: new for at, old in found if (new := renumbered(old, changes)) != old})
+    values = {
+        option_path: new for option_path, old in found if (new := renumbered(old, changes)) != old
+    }
+    return edited(text, values)
 
 
-def _own_values(value: object, place: OptionPath = ()) -> Iterator[tuple[OptionPath, str]]:
+def _own_values(value: object, option_path: OptionPath = ()) -> Iterator[tuple[OptionPath, str]]:
+    """Yield the path and the value of each `OWN_ADDRESSES` option that contains an IP address.
+
+    `value` is a parsed document, or the part of it at `option_path`.
+    """
     if isinstance(value, dict | list):
-        for key, each in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _own_values(each, (*place, key))
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _own_values(item, (*option_path, key))
     elif isinstance(value, str):
-        option = place[-2 if isinstance(place[-1], int) else -1]
-        if option in OWN_ADDRESSES and _address.search(value):
-            yield place, value
+        # An item of a list has its index at the end of the path, after the option's key.
+        option_key = option_path[-2 if isinstance(option_path[-1], int) else -1]
+        if option_key in OWN_ADDRESSES and _address.search(value):
+            yield option_path, value
 
 
 def with_seeds(text: str, seeds: Iterable[str], *, are_all: bool = False) -> str:
-    """Add `seeds` to `cluster.join`. With `are_all`, replace a list that a command generated."""
+    """Add `seeds` to `cluster.join`.
+
+    With `are_all`, they replace the list if a command has generated it, and not an operator.
+    """
     document = tomlkit.parse(text)
     cluster = document.get("cluster")
     if not isinstance(cluster, dict) or not cluster.keys() & {"join", "bind", "advertise"}:
         return text
-    if is_new := "join" not in cluster:
+    is_new = "join" not in cluster
+    if is_new:
         cluster["join"] = tomlkit.array()
     if not isinstance(join := cluster["join"], list):
         raise ValueError("expected a list in `join`")
-    line = (cluster if isinstance(cluster, InlineTable) else cluster["join"]).trivia
+    # The comment `ADDED_SEEDS` at the end of the line marks a generated list. In tomlkit, that
+    # comment is in the "trivia" of the list, or of the inline table that contains it.
+    trivia = (cluster if isinstance(cluster, InlineTable) else cluster["join"]).trivia
     if is_new:
-        line.comment_ws, line.comment = "    ", f"{ADDED_SEEDS} {line.comment}".strip()
-    if are_all and ADDED_SEEDS in line.comment:
+        trivia.comment_ws = "    "
+        trivia.comment = f"{ADDED_SEEDS} {trivia.comment}".strip()
+    if are_all and ADDED_SEEDS in trivia.comment:
         join.clear()
     join.extend([seed for seed in dict.fromkeys(seeds) if seed not in join])
     return tomlkit.dumps(document)
@@ -100,18 +128,25 @@ def option_line(key: str, value: Any) -> str:
 
 
 def renumbered(text: str, changes: Renumbering) -> str:
-    """Replace addresses, all in one step, however they are spelled."""
+    """Replace the IP addresses in `text`, however they are spelled.
 
-    def replaced(found: re.Match[str]) -> str:
+    All are replaced in one pass, so two machines can swap their addresses.
+    """
+
+    def replaced(match: re.Match[str]) -> str:
         try:
-            return str(changes.get(ip_address(found[0]), found[0]))
+            return str(changes.get(ip_address(match[0]), match[0]))
         except ValueError:
-            return found[0]
+            return match[0]  # It only looked like an address.
 
     return _address.sub(replaced, text)
 
 
 def mentioned(text: str, changes: Renumbering) -> list[str]:
     """Return the old addresses still in `text`, ignoring `join`, where they do no harm."""
-    rest = with_option(text, "cluster.join", None)
-    return [str(old) for old, new in changes.items() if renumbered(rest, {old: new}) != rest]
+    without_join = with_option(text, "cluster.join", None)
+    return [
+        str(old)
+        for old, new in changes.items()
+        if renumbered(without_join, {old: new}) != without_join
+    ]

@@ -12,9 +12,10 @@ import click
 from meshlb.cli.exit_codes import CommandUsageError
 
 _CHAPTERS: Final = re.compile(r"^(?=##+ `)", re.MULTILINE)
-"""Where the chapter of a table or of an option begins."""
+"""Matches where a chapter of the Markdown begins: "##" for a TOML table, "###" for an option."""
 
 _TITLE: Final = re.compile(r"##+ `\[*([^\]`]+)")
+"""Matches the heading of a chapter, and captures the name of its table or option."""
 _POOL: Final = re.compile(r"^pool\.[^.]+")
 """Matches the name of any pool, since all pools have the same options."""
 
@@ -41,31 +42,39 @@ def options(name: str | None, schema: bool) -> None:
         return
     text = without_links(render())
     if name is not None:
-        stated = _POOL.sub("pool.NAME", _INDEX.sub("", name).strip("[]`"))
-        text = "".join(_chapters_of(stated, text))
+        # Accept a name as error messages and files spell it, such as `pool.app.backend[0].address`.
+        generic_name = _POOL.sub("pool.NAME", _INDEX.sub("", name).strip("[]`"))
+        text = "".join(_chapters_of(generic_name, text))
         if not text:
             raise CommandUsageError(
                 f"there is no option {name}; `meshlb options` lists all of them"
             )
-    click.echo_via_pager(text) if sys.stdout.isatty() else click.echo(text, nl=False)
+    if sys.stdout.isatty():
+        click.echo_via_pager(text)
+    else:
+        click.echo(text, nl=False)
 
 
 def _chapters_of(name: str, text: str) -> list[str]:
-    """Return the chapters of a table with its options, or of each option that is called `name`."""
+    """Return the chapters of the table `name` and its options, or of each option `name`."""
     table, _, option = name.rpartition(".")
     found = list[str]()
-    current = ""
-    is_in = False
+    current_table = ""
+    is_in_wanted_table = False
     for chapter in _CHAPTERS.split(text)[1:]:
         title = _TITLE.match(chapter)
         assert title is not None
-        if chapter.startswith("## "):
-            current = title[1]
-            is_in = current == name
-            if is_in:
+        if chapter.startswith("## "):  # A table; the chapters of its options follow.
+            current_table = title[1]
+            is_in_wanted_table = current_table == name
+            if is_in_wanted_table:
                 found.append(chapter)
-        elif is_in or (title[1] == option and _is_called(current, table)):
-            found.append(chapter if is_in or not current else f"In `{current}`:\n\n{chapter}")
+        elif is_in_wanted_table or (title[1] == option and _is_called(current_table, table)):
+            # An option that is shown without its table's chapter says which table it is in.
+            if is_in_wanted_table or not current_table:
+                found.append(chapter)
+            else:
+                found.append(f"In `{current_table}`:\n\n{chapter}")
     return found
 
 

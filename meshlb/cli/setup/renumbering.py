@@ -1,8 +1,8 @@
 """`meshlb join --renumber`: updates a node's files after machines get new IP addresses.
 
-Needs no running node, and edits only this machine's own files: an edit of the common one would
-count as a difference between the nodes. Every new address becomes a seed, because those that the
-node remembers may all be gone.
+This needs no running node. It edits only this machine's own files, because an edit of the
+configuration that all nodes share would count as a difference between the nodes. Every new address
+is added to `cluster.join`, since the addresses of members that the node remembers may all be gone.
 """
 
 import os
@@ -42,18 +42,28 @@ def renumber(folder: Path, pairs: Sequence[str]) -> None:
             after = load(DraftPath(config))
             _check_addresses(before, after, changes)
     except ConfigError as error:
-        report(config, error)
-    if before.node.own_file and (left := mentioned(_text(config), changes)):
-        echo(f"meshlb: warning: {config} still names {', '.join(left)}; edit and push it", err=True)
-    if after.node.data_dir is None:  # It forgets the voters, and then counts the seeds.
+        report(config, error)  # This exits.
+
+    # With a per-node file, the shared configuration was not edited.
+    if before.node.own_file and (stale := mentioned(_text(config), changes)):
+        echo(
+            f"meshlb: warning: {config} still names {', '.join(stale)}; edit and push it", err=True
+        )
+    # Without a `data_dir`, a node forgets who the voters are when it restarts, and takes the size
+    # of the cluster from the number of addresses in `join`.
+    if after.node.data_dir is None:
         echo("meshlb: warning: list only present nodes in `join`, or set `cluster.size`", err=True)
+
     name = after.node.name
     host = _address_of(after).host
-    if not {*changes.values()} & {*map(ip_address, _hosts(after))}:
+    has_new_address = {*changes.values()} & {*map(ip_address, _hosts(after))}
+    if not has_new_address:
         # Renumbered members may not know this node's address, so it has to reload and find them.
-        # Only a witness reloads unasked, as another node's file may hold edits for a later push.
+        # Only a witness (a member that only votes) is reloaded automatically: the file of any other
+        # node may hold edits that are meant for a later push.
         if after.cluster and after.cluster.witness and is_service(config):
-            with suppress(NodeRefusedError):  # It runs on as before, and its log has been shown.
+            # If the reload fails, the node runs on as before, and its log has been shown.
+            with suppress(NodeRefusedError):
                 start_service(config, "try-reload-or-restart")
                 echo(f"{name} stays at {host}, and now uses the new addresses")
                 return
@@ -72,7 +82,7 @@ def parse_pairs(pairs: Sequence[str]) -> Renumbering:
     changes = {}
     for pair in pairs:
         try:
-            old, new = (ip_address(each.strip("[]")) for each in pair.split("="))
+            old, new = (ip_address(text.strip("[]")) for text in pair.split("="))
         except ValueError:
             raise CommandUsageError(
                 f"expected two IP addresses without ports, as in 10.0.0.1=10.0.5.1, found {pair!r}"
@@ -88,14 +98,20 @@ def parse_pairs(pairs: Sequence[str]) -> Renumbering:
 def _new_files(
     settings: Settings, config: Path, changes: Renumbering
 ) -> dict[str, tuple[int, bytes]]:
-    own = settings.node.own_file or config
+    """Return the per-node configuration and the `environment` file, with the new addresses."""
+    path_to_edit = settings.node.own_file or config
     environment = config.with_name(ENVIRONMENT)
-    if not own.resolve().is_relative_to(config.parent.resolve()):  # The node's user chooses it.
-        raise NodeRefusedError(f"{own} is not in {config.parent}; edit it, and restart the node")
-    here = _address_of(settings)
-    reachable = (new for new in changes.values() if new.version == ip_address(here.host).version)
-    seeds = [str(Address(str(new), here.port)) for new in reachable]
-    texts = {own: with_seeds(renumbered(_text(own), changes), seeds)}
+    # The node's user can choose this path, so don't let it make root write to another folder.
+    if not path_to_edit.resolve().is_relative_to(config.parent.resolve()):
+        raise NodeRefusedError(
+            f"{path_to_edit} is not in {config.parent}; edit it, and restart the node"
+        )
+    cluster_address = _address_of(settings)
+    reachable = (
+        new for new in changes.values() if new.version == ip_address(cluster_address.host).version
+    )
+    seeds = [str(Address(str(new), cluster_address.port)) for new in reachable]
+    texts = {path_to_edit: with_seeds(renumbered(_text(path_to_edit), changes), seeds)}
     if environment.exists():
         texts[environment] = renumbered(_text(environment), changes)
     return {str(path): (PUBLIC, text.encode()) for path, text in texts.items()}
@@ -109,15 +125,18 @@ def _check_addresses(before: Settings, after: Settings, changes: Renumbering) ->
         raise NodeRefusedError(
             f"{new.host} is a floating address, which moves. Nothing was written"
         )
-    if can_bind(old) and not can_bind(new):  # Also behind a wildcard, as when a swap is repeated.
+    # A node that binds a wildcard would start, but not be reachable at the address that it
+    # advertises. That happens, for example, if a swap of two addresses is run a second time.
+    if can_bind(old) and not can_bind(new):
         raise NodeRefusedError(
             f"this machine has {old.host}, and not {new.host}; if it is still to move, give it that"
             " address first. Nothing was written"
         )
     if missing := missing_addresses(after):
-        is_new = {*map(ip_address, missing)} <= {*changes.values()}
-        remedy = "give it that address first" if is_new else f"add {missing[0]}=NEW"
-        if ip_address(missing[0]) in changes and not is_new:
+        are_all_new = {*map(ip_address, missing)} <= {*changes.values()}
+        remedy = "give it that address first" if are_all_new else f"add {missing[0]}=NEW"
+        if ip_address(missing[0]) in changes and not are_all_new:
+            # The address was to be replaced, but is in the shared file, which is not edited.
             remedy = f"move the option that names it to {before.node.own_file}"
         raise NodeRefusedError(
             f"this machine does not have {', '.join(missing)}; {remedy}. Nothing was written"
@@ -125,6 +144,7 @@ def _check_addresses(before: Settings, after: Settings, changes: Renumbering) ->
 
 
 def _address_of(settings: Settings) -> Address:
+    """Return the address at which the other members reach the node."""
     if settings.cluster is None:
         raise NodeRefusedError("this node has no [cluster]; edit its file, and restart it")
     return settings.cluster.advertise or settings.cluster.bind

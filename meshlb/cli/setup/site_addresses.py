@@ -1,4 +1,8 @@
-"""The addresses at which clients reach a new node, and their DNS records and ports."""
+"""Checks a new node's floating addresses, and prints the DNS records and ports that it needs.
+
+A floating address is a virtual IP that moves to a live node. `meshlb init` and `meshlb join` use
+this module.
+"""
 
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -25,8 +29,12 @@ TAKE_ANYWAY: Final = "--take-addresses takes them anyway, as under proxy ARP"
 
 
 def check_unused(floating: Sequence[str], *, take_addresses: bool) -> None:
-    """Refuse an address that this machine cannot hold, or would take away from its owner."""
-    with suppress(OSError), closing(Interfaces()) as interfaces:  # A sandbox may hide them.
+    """Refuse a floating address that this machine cannot hold, or that another machine uses.
+
+    `take_addresses` skips the second check.
+    """
+    # A sandbox may hide the network interfaces; then this check is skipped.
+    with suppress(OSError), closing(Interfaces()) as interfaces:
         for address in floating:
             if reason := _why_unusable(address, interfaces):
                 raise CommandUsageError(
@@ -45,28 +53,29 @@ def describe_conflicts(floating: Sequence[IpInterface]) -> str:
     if floating and not has_capability(NET_RAW):
         warning = "only root can check that no other machine uses the floating addresses"
         echo(f"meshlb: warning: {warning}; make sure of that before the node starts", err=True)
-    users = trio.run(machines_using, floating) if floating else {}
-    return ", ".join(f"the machine {mac} answers for {host}" for host, mac in users.items())
+    mac_by_host = trio.run(machines_using, floating) if floating else {}
+    return ", ".join(f"the machine {mac} answers for {host}" for host, mac in mac_by_host.items())
 
 
-def _why_unusable(given: str, interfaces: Interfaces) -> str:
-    address = ip_interface(given)
-    there = interfaces.addresses()
-    for own in (each.address for each in there):
+def _why_unusable(text: str, interfaces: Interfaces) -> str:
+    """Return why `text` cannot be a floating address on this machine; empty if it can."""
+    address = ip_interface(text)
+    present = interfaces.addresses()
+    for own in (entry.address for entry in present):
         if address.ip == own.ip:
             return "this machine already has it"
-        if address.ip in (own.network[0], own.network[-1]):
+        if address.ip in (own.network[0], own.network[-1]):  # The network and broadcast addresses.
             return f"it is reserved in {own.network}"
-    if not interfaces_for([address], there):
-        return why_no_interface(address, there)
+    if not interfaces_for([address], present):
+        return why_no_interface(address, present)
     return ""
 
 
 def print_ports(settings: Settings) -> None:
     """Print the ports that the firewall of a new node must admit."""
     rows: list[tuple[object, str, str]] = [
-        (each.bind, "UDP" if each.protocol == "udp" else "TCP", "clients")
-        for each in settings.listeners
+        (listener.bind, "UDP" if listener.protocol == "udp" else "TCP", "clients")
+        for listener in settings.listeners
     ]
     if settings.redis is not None:
         rows.append((settings.redis.bind, "TCP", "Redis clients"))
@@ -84,14 +93,17 @@ def print_ports(settings: Settings) -> None:
     echo("".join(dict.fromkeys(lines)), err=True)
 
 
-def print_records(settings: Settings, own: str) -> None:
-    """Print the DNS records that lead clients to the node with the address `own`."""
+def print_records(settings: Settings, local_ip: str) -> None:
+    """Print the DNS records that lead clients to the node with the address `local_ip`."""
     for warning, remedy in address_warnings(settings):
         echo(f"meshlb: warning: {warning}; {remedy}", err=True)
-    floating = [str(each.ip) for each in settings.cluster.addresses] if settings.cluster else []
-    served = settings.client_hosts(floating or [own.strip("[]")])
-    hosts = [each for each in served if each in floating] or served
-    if not hosts or settings.dns is not None:  # With `[dns]`, the nodes keep the records.
+    floating = (
+        [str(address.ip) for address in settings.cluster.addresses] if settings.cluster else []
+    )
+    served = settings.client_hosts(floating or [local_ip.strip("[]")])
+    # Prefer floating addresses, which keep working if this machine fails.
+    hosts = [host for host in served if host in floating] or served
+    if not hosts or settings.dns is not None:  # With `[dns]`, the nodes serve the records.
         return
     if hosts[0] in floating:
         echo("Your site's name needs these DNS records, and none for this machine:\n", err=True)

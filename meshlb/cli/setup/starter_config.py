@@ -4,7 +4,9 @@ import json
 from collections.abc import Sequence
 
 COOKIE_RULE = '{ by = "cookie" }'
+"""The sticky rule that keeps each client on its backend with a cookie."""
 ROOM_RULE = '{ by = "url-path", shared = true, ttl = "1d" }'
+"""The sticky rule that sends all clients of a URL path (a "room") to the same backend."""
 
 
 def listener_and_pool(
@@ -15,12 +17,12 @@ def listener_and_pool(
     listener_lines: Sequence[str] = (),
     pool_lines: Sequence[str] = (),
 ) -> str:
-    """Return the tables of a listener at `bind` and of a pool with these backends, `s1` and on.
+    """Return the TOML for a listener and its pool, whose backends are named `s1`, `s2` and so on.
 
     Args:
         bind: the address and port for clients.
-        backends: their addresses, as the configuration has them.
-        rule: the sticky rule, by a cookie or `ROOM_RULE`.
+        backends: the backends' addresses, in the configuration's format.
+        rule: the sticky rule, `COOKIE_RULE` or `ROOM_RULE`.
         listener_lines: further options of the listener, as lines of TOML.
         pool_lines: further options of the pool.
     """

@@ -2,8 +2,14 @@
 
 A thief could read what nodes send each other, so the new credentials are derived from a code that
 the operator carries from machine to machine. The thief may still be an admin and a member, so the
-node first stops taking pushes, then its configuration is examined, and only then do new credentials
-reach its disk. The nodes themselves drop the stolen secrets: see `meshlb.cluster.secrets`.
+order matters:
+
+1. A note in the secrets file marks the secrets as stolen. The node reloads and goes into lockdown,
+   in which it refuses pushes (new configurations from other nodes).
+2. The configuration is examined for changes that would give the thief the new credentials.
+3. The new credentials are written, and the node reloads again.
+
+The nodes themselves drop the stolen secrets later: see `meshlb.cluster.secrets`.
 
 Decision: docs/adr/0007-secrets-rotate-and-the-hash-key-stays.md.
 """
@@ -52,7 +58,11 @@ class TheftCode(NamedTuple):
 
     seed: bytes
     push: int | None = None
-    """The number of the first machine's last push; None for a witness or a stopped node."""
+    """The number of the last push that the first machine has applied; a later one may be the
+    thief's.
+
+    It is None for a witness (a member that only votes) or a stopped node.
+    """
 
     def __str__(self) -> str:
         text = f"{self.seed.hex()}-{'x' if self.push is None else self.push}"
@@ -92,68 +102,87 @@ def replace_stolen(
     is_reviewed: bool,
     as_json: bool,
 ) -> None:
-    """Replace the credentials of the node with the file `config`; `given` is the code, if any."""
+    """Replace the credentials of the node with the configuration file `config`.
+
+    Args:
+        given: the code from the first machine; None on the first machine, which makes one.
+        force: drop the stolen secrets even if some members lack the new one.
+        is_reviewed: go on although the configuration looks tampered with. Without a code, also
+            replace the code of an earlier run.
+    """
     code = TheftCode(os.urandom(CLUSTER_SECRET_BYTES)) if given is None else TheftCode.parse(given)
-    settings, cluster, file = _read(config)
+    settings, cluster, file = _read(config)  # `file` is the cluster's secrets file.
     theft = Theft(key_id_of(code.secret))
     is_running = _is_bound(cluster.bind)
 
     def reload(note: Theft = theft, *, force: bool = False) -> Any:
+        """Have the node reload its files; return its progress, or a stand-in if it is stopped."""
         if not is_running:
             return {"id": note.new_id.hex(), "done": False, "waiting_for": [], "push": None}
         path = f"/v1/theft/{note.new_id.hex()}"
         return client.send("POST", path, timeout_s=RELOAD_S_MAX, force=str(force).lower())
 
-    earlier = theft_in(file)
+    earlier = theft_in(file)  # The note of an earlier run, if any.
     if earlier and earlier.new_id in map(key_id_of, cluster.secrets) and not (given or is_reviewed):
         raise NodeRefusedError(
             "this machine already has a code; give it with `--code -`. If it is lost, add"
             " --reviewed for a new one, and give that to all machines"
         )
+
+    # If the new secret is there already, an earlier run has written the files.
     if code.secret not in cluster.secrets:
         _refuse_earlier_code(settings, cluster, code.secret)
+
+        # Put the node into lockdown with the note alone; take the note back if that fails.
         _write(config, {file: with_secrets(file, _stolen(cluster, theft), theft)})
         try:
-            before = reload()
+            lockdown = reload()
         except NodeRefusedError:
             _write(config, {file: with_secrets(file, cluster.secrets, earlier)})
             raise
-        code = code._replace(push=before["push"]) if given is None else code
-        theft = theft._replace(members=tuple(before["waiting_for"]))
+
+        code = code._replace(push=lockdown["push"]) if given is None else code
+        theft = theft._replace(members=tuple(lockdown["waiting_for"]))
         replaces_code = _has_unfinished_code(cluster, earlier)
         try:
-            remains = _replace_files(
-                config, code, theft, before["push"], is_reviewed, replaces_code=replaces_code
+            report_lines = _replace_files(
+                config, code, theft, lockdown["push"], is_reviewed, replaces_code=replaces_code
             )
         except NodeRefusedError:
-            if earlier and replaces_code:  # The next attempt has to know that too.
+            # Restore the earlier note, from which the next attempt learns that it replaces a code.
+            if earlier and replaces_code:
                 _write(config, {file: with_secrets(file, cluster.secrets, earlier)})
                 reload(earlier)
             raise
-        echo("\n".join((*remains, REMAINS)), err=True)
+        echo("\n".join((*report_lines, REMAINS)), err=True)
+
     if given is None and not as_json:
         echo("Give this code to `meshlb keys rotate --stolen --code -` on each machine:", err=True)
         echo(str(code))
     try:
-        after = reload(force=force)
+        progress = reload(force=force)
     except NodeRefusedError as error:
-        if given is None and as_json:  # The other machines need it all the same.
+        if given is None and as_json:  # The other machines need the code all the same.
             show_json({"id": theft.new_id.hex(), "done": False, "code": str(code)})
         raise NodeRefusedError(f"{error}. The new files are written: restart the node") from None
     if as_json:
-        show_json({**after, "code": str(code)} if given is None else after)
+        show_json({**progress, "code": str(code)} if given is None else progress)
     else:
-        echo(_outcome(after) if is_running else "The node is stopped; start it now.", err=True)
+        echo(_outcome(progress) if is_running else "The node is stopped; start it now.", err=True)
 
 
 def _has_unfinished_code(cluster: ClusterSettings, note: Theft | None) -> bool:
-    """Return whether an earlier code's secret is installed, but not yet the sealing (first) one."""
+    """Return whether the secret of an earlier code is installed, but not yet in use.
+
+    The first of a node's secrets is the one with which it encrypts.
+    """
     return note is not None and note.new_id in map(key_id_of, cluster.secrets[1:])
 
 
 def _refuse_earlier_code(settings: Settings, cluster: ClusterSettings, secret: bytes) -> None:
-    kept = keyring_file(settings.node.data_dir, cluster_label(cluster.name)).peek()
-    if kept and cookie_key_of(secret) in (each.key for each in kept.cookie_keys):
+    """Refuse a code whose secret the node has had before, judging by its saved cookie keys."""
+    keyring = keyring_file(settings.node.data_dir, cluster_label(cluster.name)).peek()
+    if keyring and cookie_key_of(secret) in (cookie_key.key for cookie_key in keyring.cookie_keys):
         raise NodeRefusedError("this code is from an earlier theft; begin again without one")
 
 
@@ -166,65 +195,82 @@ def _replace_files(
     *,
     replaces_code: bool,
 ) -> list[str]:
-    """Write all new credentials or none; return what remains for the operator."""
-    settings, cluster, file = _read(config)  # A push may have changed it until now.
+    """Write all new credentials, or none; return lines of text for the operator.
+
+    `push` is the number of the last push that this node has applied.
+    """
+    # Read the files again, as a push may have changed them before the lockdown began.
+    settings, cluster, secrets_file = _read(config)
     try:
         seed = code.derive(b"meshlb theft credentials")
-        files, remains = after_theft(config, settings, seed, replaces_code=replaces_code)
+        files, report_lines = after_theft(config, settings, seed, replaces_code=replaces_code)
     except ValueError as error:
         raise NodeRefusedError(f"{error}; no credential was replaced") from None
-    # The old first secret still seals. The new one goes second, so that a full keyring keeps it.
+    # The node goes on encrypting with the old first secret for now. The new secret goes second, so
+    # that it is not cut off if the keyring is full.
     first, *others = _stolen(cluster, theft)
     secrets = (first, code.secret, *others)[:KEYRING_SECRETS_MAX]
-    files[file] = with_secrets(file, secrets, theft)
-    doubts = [*_doubts(settings, config.parent, files)]
+    files[secrets_file] = with_secrets(secrets_file, secrets, theft)
+    risks = [*_doubts(settings, config.parent, files)]
     if push is not None and code.push is not None and push > code.push:
-        doubts.append(f"this node has applied push {push}, which the first machine had not")
-    if doubts and not is_reviewed:
+        risks.append(f"this node has applied push {push}, which the first machine had not")
+    if risks and not is_reviewed:
         raise NodeRefusedError(
             f"no credential was replaced, as the thief might keep access: "
-            f"{'; '.join(doubts)}. This node refuses pushes now. Correct its files, and run the"
+            f"{'; '.join(risks)}. This node refuses pushes now. Correct its files, and run the"
             " command again with --reviewed"
         )
     _write(config, files)
-    return remains
+    return report_lines
 
 
 def _stolen(cluster: ClusterSettings, theft: Theft) -> list[bytes]:
     """Return the old secrets to keep for now, except any that a thief forged with the new id."""
-    others = [each for each in cluster.secrets if key_id_of(each) != theft.new_id]
+    others = [secret for secret in cluster.secrets if key_id_of(secret) != theft.new_id]
     return others or [os.urandom(CLUSTER_SECRET_BYTES)]  # The file must have a secret.
 
 
 def _doubts(settings: Settings, folder: Path, files: Collection[Path]) -> Iterator[str]:
-    """Yield how a tampered configuration might expose `files`, or make root write elsewhere."""
+    """Yield each way in which a tampered configuration might expose the new credential `files`.
+
+    That includes making root write outside `folder`.
+    """
     for path in files:
         if not path.resolve().is_relative_to(folder.resolve()):
             yield f"{path} would be overwritten, and is not in {folder}"
     for label, path in credential_paths(settings):
         if path not in files:
             yield f"meshlb cannot replace {path}, so first put a new {label} there yourself"
-    hidden = [path.resolve() for path in files if path.name != CA]
-    hidden += [settings.node.data_dir.resolve() / KEYRING_FILE] if settings.node.data_dir else []
+
+    # No other option may name a secret file, or a folder that contains one. The CA's certificate
+    # is public.
+    secret_paths = [path.resolve() for path in files if path.name != CA]
+    if settings.node.data_dir:
+        secret_paths += [settings.node.data_dir.resolve() / KEYRING_FILE]
     for option, path in _paths_in(settings):
-        is_of_process = "proc" in path.parts  # It leads elsewhere in the node than it does here.
-        covers = any(each.is_relative_to(path.resolve()) for each in hidden)
-        if option not in NEVER_SENT and (covers or is_of_process):
+        # A path such as /proc/self/... leads elsewhere in the node's process than in this one.
+        is_in_proc = "proc" in path.parts
+        contains_secret = any(
+            secret_path.is_relative_to(path.resolve()) for secret_path in secret_paths
+        )
+        if option not in NEVER_SENT and (contains_secret or is_in_proc):
             yield f"`{option}` names {path}, and so may reveal the new credentials"
 
 
 def _paths_in(value: object, option: str = "") -> Iterator[tuple[str, Path]]:
+    """Yield each path in the settings, with the dotted name of its option."""
     if isinstance(value, Path):
         yield option.lstrip("."), value
     elif isinstance(value, Table | Mapping):
-        for name, each in (vars(value) if isinstance(value, Table) else value).items():
-            yield from _paths_in(each, f"{option}.{name}")
+        for name, item in (vars(value) if isinstance(value, Table) else value).items():
+            yield from _paths_in(item, f"{option}.{name}")
     elif isinstance(value, tuple):
-        for each in value:
-            yield from _paths_in(each, option)
+        for item in value:
+            yield from _paths_in(item, option)
 
 
 def _outcome(answer: Any) -> str:
+    """Return how far the cluster is with dropping the stolen secrets, as text."""
     if answer["done"]:
         return f"Done: the stolen secrets no longer work, and the new one is {answer['id']}."
     if not answer["waiting_for"]:

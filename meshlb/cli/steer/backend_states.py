@@ -1,4 +1,8 @@
-"""The commands that take backends out of service and put them back: drain, ready, maintenance."""
+"""The commands that take backends out of service and put them back: drain, ready, maintenance.
+
+Each asks one node's admin API to set a state, which then applies on all nodes. `backend_waiting`
+implements `--wait`.
+"""
 
 from collections.abc import Sequence
 from typing import Any, Final
@@ -16,13 +20,20 @@ from meshlb.text.name_lists import some
 from meshlb.views import BackendView, MemberView
 
 NODE_STATE_S_MAX: Final = 3_660.0
-"""The time-out for draining a node, whose clients get `shutdown_timeout` before addresses move."""
+"""The time-out for draining a node.
+
+It is long because the node gives its clients up to `shutdown_timeout` before its floating addresses
+(virtual IPs) move to other nodes.
+"""
 
 POOL_STATE_S_MAX: Final = 60.0
-"""The time-out for a whole pool: the node waits for silent members every few dozen backends."""
+"""The time-out for setting the state of a whole pool.
+
+After every few dozen backends, the node waits for the members that have not confirmed the change.
+"""
 
 FINISH_S: Final = 60.0
-"""How long requests in flight get after a move, unless the operator says otherwise."""
+"""The default of `--finish`: how long requests in flight may take after `--move`."""
 
 _node_option = click.option(
     "--node", "is_node", is_flag=True, help="Apply to this node instead of a backend."
@@ -99,17 +110,18 @@ def drain(
     if not _waits(wait, timeout_s, ignored, is_node=is_node):
         _set_state(client, as_json, "draining", pool, backends, is_node=is_node, are_all=are_all)
         return None
-    places = _places(client, pool, backends, are_all=are_all)
-    waiting = BackendWait(client, places, ignored=ignored, as_json=as_json)
+    backend_keys = _places(client, pool, backends, are_all=are_all)
+    waiter = BackendWait(client, backend_keys, ignored=ignored, as_json=as_json)
     if move_s is not None:
-        _require_room_for_move(client, places)
-    # Draining a backend again would end its maintenance, and restart the wait for its cookies.
-    _set_each(client, "draining", waiting.in_service(), is_quiet=as_json)
+        _require_room_for_move(client, backend_keys)
+    # Skip the backends that are already out of service. Draining one again would end its
+    # maintenance, and restart the wait for its sticky cookies to expire.
+    _set_each(client, "draining", waiter.in_service(), is_quiet=as_json)
     if not as_json:
-        for name in _pools_of(places):
-            warn_if_closed(client, name)
+        for pool_name in _pools_of(backend_keys):
+            warn_if_closed(client, pool_name)
     finish_s = FINISH_S if finish_s is None else finish_s
-    return waiting.until_empty(timeout_s=timeout_s, move_s=move_s, finish_s=finish_s)
+    return waiter.until_empty(timeout_s=timeout_s, move_s=move_s, finish_s=finish_s)
 
 
 @click.command()
@@ -143,9 +155,9 @@ def ready(
         are_all = are_all and not is_node
         _set_state(client, as_json, "up", pool, backends, is_node=is_node, are_all=are_all)
         return None
-    places = _places(client, pool, backends, are_all=are_all)
-    waiting = BackendWait(client, places, ignored=ignored, as_json=as_json)
-    return waiting.until_up(timeout_s=timeout_s)
+    backend_keys = _places(client, pool, backends, are_all=are_all)
+    waiter = BackendWait(client, backend_keys, ignored=ignored, as_json=as_json)
+    return waiter.until_up(timeout_s=timeout_s)
 
 
 @click.command()
@@ -166,52 +178,63 @@ def maintenance(
     """
     if backend is None and not are_all:
         raise CommandUsageError("name a BACKEND, or use --all")
-    named = () if backend is None else (backend,)
-    _set_state(client, as_json, "maintenance", pool, named, are_all=are_all)
+    backends = () if backend is None else (backend,)
+    _set_state(client, as_json, "maintenance", pool, backends, are_all=are_all)
 
 
 def _waits(wait: bool, timeout_s: float | None, ignored: Sequence[str], *, is_node: bool) -> bool:
-    waits = wait or timeout_s is not None
-    if waits and is_node:
+    """Return whether the command has to wait; refuse options that do not go with that."""
+    should_wait = wait or timeout_s is not None
+    if should_wait and is_node:
         raise CommandUsageError("--wait and --timeout are for backends, not for --node")
-    if ignored and not waits:
+    if ignored and not should_wait:
         raise CommandUsageError("--ignore is only of use with --wait")
-    return waits
+    return should_wait
 
 
 def _places(
     client: AdminClient, pool: str | None, backends: Sequence[str], *, are_all: bool
 ) -> list[BackendKey]:
+    """Return the (pool, name) of each backend that the command line names, or that --all means."""
     if bool(backends) == are_all:
         raise CommandUsageError("give either a BACKEND or --all")
     if not are_all:
         return the_backends(client, pool, backends)
     pool = the_pool(client, pool)
-    if not (places := [(pool, each.name) for each in _backends_of(client, pool)]):
+    backend_keys = [(pool, backend.name) for backend in _backends_of(client, pool)]
+    if not backend_keys:
         raise NodeRefusedError(f"there is no pool {pool!r}, or it has no backends")
-    return places
+    return backend_keys
 
 
-def _pools_of(places: Sequence[BackendKey]) -> list[str]:
+def _pools_of(backend_keys: Sequence[BackendKey]) -> list[str]:
     """Return the names of the pools of these backends, each name once."""
-    return list(dict.fromkeys(pool for pool, _ in places))
+    return list(dict.fromkeys(pool for pool, _ in backend_keys))
 
 
 def _backends_of(client: AdminClient, pool: str) -> list[BackendView]:
-    return [each for known in ask_pools(client) if known.name == pool for each in known.backends]
+    return [
+        backend
+        for pool_view in ask_pools(client)
+        if pool_view.name == pool
+        for backend in pool_view.backends
+    ]
 
 
 def _has_room(client: AdminClient, pool: str, leaving: Sequence[BackendKey] = ()) -> bool:
-    """Return whether `pool` or its splits have a backend for new sessions outside `leaving`."""
+    """Return whether some backend, apart from those in `leaving`, accepts new sessions of `pool`.
+
+    If a route splits its traffic between `pool` and other pools, their backends count too.
+    """
     target_pools = {pool}
-    for split in ask_status(client).splits:  # Nodes up to 0.2.0 have none.
-        if split.routes and any(each.name == pool for each in split.pools):
-            target_pools.update(each.name for each in split.pools if each.weight)
+    for split in ask_status(client).splits:  # Nodes up to 0.2.0 report no splits.
+        if split.routes and any(split_pool.name == pool for split_pool in split.pools):
+            target_pools.update(split_pool.name for split_pool in split.pools if split_pool.weight)
     return any(
-        each.state == "up" and each.weight and (known.name, each.name) not in leaving
-        for known in ask_pools(client)
-        if known.name in target_pools
-        for each in known.backends
+        backend.state == "up" and backend.weight and (pool_view.name, backend.name) not in leaving
+        for pool_view in ask_pools(client)
+        if pool_view.name in target_pools
+        for backend in pool_view.backends
     )
 
 
@@ -253,15 +276,17 @@ def _set_state(
         path = "/v1/state"
         timeout_s = NODE_STATE_S_MAX
     elif backends and not is_node:
-        places = the_backends(client, pool, backends)
-        answers = _set_each(client, state, places, is_quiet=as_json)
+        backend_keys = the_backends(client, pool, backends)
+        answers = _set_each(client, state, backend_keys, is_quiet=as_json)
         if as_json:
             show_json(answers[0] if len(backends) == 1 else {"backends": answers})
         elif state != "up":
-            _warn(client, places, is_draining=state == "draining")
+            _warn(client, backend_keys, is_draining=state == "draining")
         return
     else:
         raise CommandUsageError("name a BACKEND, or use --node for this node itself")
+
+    # A whole pool, or this node, takes a single request.
     answer = client.send("PUT", path, body={"state": state}, timeout_s=timeout_s)
     if as_json:
         show_json(answer)
@@ -276,22 +301,26 @@ def _set_state(
 
 
 def remind_of_record(client: AdminClient) -> None:
-    """Say that DNS may still send clients to the node's own addresses; floating ones move."""
-    for each in _members(client):
-        if each.is_self and each.client_hosts:
+    """Remind the operator that DNS may still send clients to the node's own addresses.
+
+    Floating addresses need no reminder, since they move to another node.
+    """
+    for member in _members(client):
+        if member.is_self and member.client_hosts:
             echo(
-                f"If your site has a DNS record for this machine ({some(each.client_hosts)}),"
+                f"If your site has a DNS record for this machine ({some(member.client_hosts)}),"
                 " remove it: clients keep coming until its TTL has passed.",
                 err=True,
             )
 
 
 def _name_drained_nodes(client: AdminClient) -> None:
-    if names := [each.name for each in _members(client) if each.condition == "drained"]:
+    if names := [member.name for member in _members(client) if member.condition == "drained"]:
         echo(f"still drained: {some(names)}; run `meshlb ready --node` there", err=True)
 
 
 def _members(client: AdminClient) -> list[MemberView]:
+    """Return the members of the cluster; none if the node cannot be asked."""
     try:
         return ask_member_details(client)
     except NodeRefusedError:
@@ -299,12 +328,12 @@ def _members(client: AdminClient) -> list[MemberView]:
 
 
 def _set_each(
-    client: AdminClient, state: str, places: Sequence[BackendKey], *, is_quiet: bool
+    client: AdminClient, state: str, backend_keys: Sequence[BackendKey], *, is_quiet: bool
 ) -> list[Any]:
     """Set the state of these backends, and return the node's answers."""
     answers = []
-    for place in places:
-        answer = client.send("PUT", state_path(*place), body={"state": state})
+    for backend_key in backend_keys:
+        answer = client.send("PUT", state_path(*backend_key), body={"state": state})
         answers.append(answer)
         if not is_quiet:
             _show_receipt(answer)
@@ -312,18 +341,21 @@ def _set_each(
 
 
 def _show_receipt(answer: Any) -> None:
-    who = "this node"
+    """Print the node's confirmation that a state was set."""
+    target = "this node"
     if "pool" in answer:
-        who = f"{answer.get('backend', 'all backends')} of pool {answer['pool']}"
-    plain_text.line(f"{who}: {answer['state']}{plain_text.unacknowledged(answer)}")
+        target = f"{answer.get('backend', 'all backends')} of pool {answer['pool']}"
+    plain_text.line(f"{target}: {answer['state']}{plain_text.unacknowledged(answer)}")
 
 
-def _warn(client: AdminClient, places: Sequence[BackendKey], *, is_draining: bool) -> None:
+def _warn(client: AdminClient, backend_keys: Sequence[BackendKey], *, is_draining: bool) -> None:
     """Print what operators may not expect once these backends are out of service."""
     for pool in ask_pools(client):
-        if pool.name not in _pools_of(places):
+        if pool.name not in _pools_of(backend_keys):
             continue
         warn_if_closed(client, pool.name)
+        # A client that has made only one request has a sticky cookie, but no pin (stick-table
+        # entry) yet. So the pin count understates who may come back.
         if is_draining and (ttl_s := pool.cookie_ttl_s):
             plain_text.line(
                 "pins do not include clients that have made only one request; those may return"

@@ -1,11 +1,11 @@
 """Waits until backends are empty or up at all nodes, and moves their sessions at a deadline.
 
-This is `--wait` of `meshlb drain` and `meshlb ready`. Each poll gets a backend's *remainder*:
-the requests, tunnels and pins that all nodes still have there. The command requests each step of a
-move, so the move stops if this process ends.
+This implements `--wait` of `meshlb drain` and `meshlb ready`. It polls the admin API for each
+backend's remainder: the requests, tunnels and pins (stick-table entries) that the nodes still have
+at that backend. The remainder's field `order` is the state that an operator has set: "up",
+"draining" or "maintenance".
 
-In the code, `left` is a remainder, and `place` a `BackendKey`. `left.order` is the state that an
-operator has set: "up", "draining" or "maintenance".
+This process requests each step of a move, so the move stops if the process ends.
 """
 
 import math
@@ -35,69 +35,100 @@ POLL_S_MAX: Final = 5.0
 """The longest pause while only cookies have to expire; each poll makes the node scan its pins."""
 
 CONFIRM_S: Final = 0.25
-"""The pause before a second look at an empty backend, as workers report a moment late."""
+"""The pause before a backend that seems empty is polled again to make sure.
+
+A node's worker processes report their requests a moment late.
+"""
 
 PRINT_EVERY_S: Final = 2.0
+"""The shortest interval between progress lines."""
+
 REPEAT_EVERY_S: Final = 30.0
-"""The shortest interval between progress lines, and the interval while nothing changes."""
+"""The interval between progress lines while nothing changes."""
 
 ABSENCE_S_MAX: Final = 30.0
 """How long the node may be unreachable, as it is during an upgrade; then the command fails."""
 
 STEP_PINS_MAX: Final = 2_000
+"""Roughly the most pins that one request moves."""
+
 STEP_S_MAX: Final = 60.0
-"""About the most pins that one request moves, and how long it may take."""
+"""The time-out of a request that moves pins."""
 
 PROBE_TIMEOUT_S: Final = 130.0
-"""A probe may take a minute, and the node waits twice as long for those of the others."""
+"""The time-out of a request that has all nodes run a backend's health check.
+
+One check may take a minute, and the node waits twice as long for the results of the other nodes.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbedRemainder(RemainderView):
-    """An item of `backends` in the output of `--json`."""
+    """A backend's remainder with its health-check results; `--json` lists these in `backends`."""
 
     probes: Mapping[str, str] = field(default_factory=dict)
     """Each node's error from the health check that this command requested; "" if it passed."""
 
 
 def wait_for_empty(
-    look: Callable[[], Sequence[RemainderView]],
+    poll: Callable[[], Sequence[RemainderView]],
     timeout_s: float | None,
     *,
     close_tunnels: Callable[[], None] = lambda: None,
     progress: Callable[[], None] = lambda: None,
     pause_s_max: float = POLL_S_MAX,
 ) -> Sequence[RemainderView]:
-    """Poll `look` until all backends are empty twice in a row, or time is up; return its result."""
+    """Poll until all backends are empty twice in a row, or time is up; return the last poll.
+
+    Args:
+        poll: returns the current remainder of each backend.
+        timeout_s: None waits for ever.
+        close_tunnels: called after each poll that finds open tunnels, unless time is up.
+        progress: called after each poll that finds something left, unless time is up.
+        pause_s_max: the longest pause between two polls.
+    """
     deadline = _deadline(timeout_s)
     was_empty = False
     while True:
-        lefts = look()
-        is_empty = all(left.empty for left in lefts)
-        # An empty backend gets its second look even after the deadline.
-        if was_empty if is_empty else time.monotonic() >= deadline:
-            return lefts
-        if was_empty := is_empty:
+        remainders = poll()
+        is_empty = all(remainder.empty for remainder in remainders)
+        if is_empty:
+            if was_empty:
+                return remainders
+            was_empty = True
             time.sleep(CONFIRM_S)
-            continue
+            continue  # Confirm the result, even after the deadline.
+        if time.monotonic() >= deadline:
+            return remainders
+        was_empty = False
+
         progress()
-        if any(left.tunnels for left in lefts):
+        if any(remainder.tunnels for remainder in remainders):
             close_tunnels()
-        is_busy = any(any(_counts(left)) for left in lefts)
-        pause_s = POLL_S if is_busy else max(POLL_S, *(left.returning_s for left in lefts))
+        # Poll less often if all that remains is the time in which clients may still return, for
+        # example with a sticky cookie.
+        is_busy = any(any(_counts(remainder)) for remainder in remainders)
+        pause_s = (
+            POLL_S if is_busy else max(POLL_S, *(remainder.returning_s for remainder in remainders))
+        )
         time.sleep(max(0.0, min(pause_s, pause_s_max, deadline - time.monotonic())))
 
 
 def paced_shares(pins: int, spread_s: float) -> Iterator[tuple[float, float]]:
-    """Yield ranges of the key space, such as (0, 0.05), each when it is due to move."""
+    """Yield consecutive ranges of the key space, so that `pins` pins move within `spread_s`.
+
+    The space of all session keys runs from 0 to 1, so (0, 0.05) is about 5 % of the pins. Between
+    two ranges, this sleeps until the next one is due.
+    """
     began_at = time.monotonic()
-    done = 0.0
-    while done < 1:
-        due = (time.monotonic() - began_at + POLL_S) / spread_s if spread_s else 1.0
-        start = done
-        done = min(due, done + STEP_PINS_MAX / max(1, pins), 1.0)
-        yield start, done
-        time.sleep(max(0.0, began_at + done * spread_s - time.monotonic()))
+    end = 0.0
+    while end < 1:
+        # Work one poll interval ahead of the schedule, and then sleep until it has caught up.
+        due_end = (time.monotonic() - began_at + POLL_S) / spread_s if spread_s else 1.0
+        start = end
+        end = min(due_end, end + STEP_PINS_MAX / max(1, pins), 1.0)
+        yield start, end
+        time.sleep(max(0.0, began_at + end * spread_s - time.monotonic()))
 
 
 def _deadline(timeout_s: float | None) -> float:
@@ -126,48 +157,61 @@ class BackendWait:
         self._ignored = ",".join(ignored)
         self._moved = 0
         self._held_back: dict[BackendKey, str] = {}
-        """The backends that are not in service yet, each with its override at the start."""
+        """The backends that `until_up` has yet to put into service, each with its initial state."""
         self._printed: tuple[object, float] = None, -math.inf
+        """The progress lines that were printed last, and when."""
         self._describe: Callable[[ProbedRemainder], str] = what_is_left
-        self._left = [self._remainder(place, client.send) for place in places]
-        if older := self._left[0].older:
-            raise NodeRefusedError(str(too_old(older, "--wait")))
+        self._left = [self._remainder(backend_key, client.send) for backend_key in places]
+        """The result of the latest poll, for each backend."""
+        if too_old_nodes := self._left[0].older:  # These nodes cannot report a remainder.
+            raise NodeRefusedError(str(too_old(too_old_nodes, "--wait")))
         if ignored:
             _check_members(client, ignored)
 
     def in_service(self) -> list[BackendKey]:
         """Return the backends that were neither draining nor in maintenance at the last poll."""
-        return [_place(left) for left in self._left if left.order == "up"]
+        return [_place(remainder) for remainder in self._left if remainder.order == "up"]
 
     def until_empty(self, *, timeout_s: float | None, move_s: float | None, finish_s: float) -> int:
-        """Wait until nothing is left of the drained backends, and return the exit code."""
+        """Wait until nothing is left at the drained backends, and return the exit code.
+
+        Args:
+            timeout_s: how long to wait for sessions to end; None waits for ever.
+            move_s: the time over which the remaining sessions move after that; None moves none.
+            finish_s: how long to wait for requests in flight after the move.
+        """
         try:
-            is_empty = self._become_empty(timeout_s, lambda: None)
+            is_empty = self._become_empty(timeout_s, lambda: None)  # Tunnels stay open so far.
             if not is_empty and move_s is not None:
                 self._move(move_s)
-                # The empty range moves no pins, but closes all tunnels up to its end.
+                # A move closes the tunnels from 0 up to the end of its range. So the empty range
+                # at 1.0 closes all tunnels, and moves no pins.
                 is_empty = self._become_empty(finish_s, lambda: self._move_part(1.0, 1.0))
         except (KeyboardInterrupt, NodeRefusedError) as error:
+            # Report up-to-date figures, if the node still answers.
             with suppress(NodeRefusedError):
-                self._left = [self._remainder(place, self._client.send) for place in self._places]
+                self._left = [
+                    self._remainder(backend_key, self._client.send) for backend_key in self._places
+                ]
             self._end("interrupted" if isinstance(error, KeyboardInterrupt) else "failed")
             print_error(f"stopped waiting; {self._how_to_go_on()}")
             raise
         if is_empty:
             return self._end("done")
-        is_unknown = any(left.missing for left in self._left)
-        code = self._end("unknown" if is_unknown else "timeout")
-        reason = "not every node has answered" if is_unknown else "something is left"
+        has_silent_node = any(remainder.missing for remainder in self._left)
+        exit_code = self._end("unknown" if has_silent_node else "timeout")
+        reason = "not every node has answered" if has_silent_node else "something is left"
         print_error(f"timed out, and {reason}; {self._how_to_go_on()}")
-        return code
+        return exit_code
 
     def until_up(self, *, timeout_s: float | None) -> int:
-        """Put each backend into service once no node's probe of it fails; return the exit code.
+        """Put the backends into service, wait until they are up, and return the exit code.
 
-        Waits until all nodes find the backends up, also by new probes.
+        A backend is put into service once its health check fails at no node. The wait ends when all
+        nodes report it as up, and a fresh health check passes too.
         """
         self._describe = _where_it_is_up
-        self._held_back = {_place(left): left.order for left in self._left}
+        self._held_back = {_place(remainder): remainder.order for remainder in self._left}
         try:
             if self._come_up(timeout_s):
                 return self._end("done")
@@ -175,22 +219,26 @@ class BackendWait:
             self._end("interrupted")
             print_error(f"stopped waiting; {self._what_follows()}")
             raise
-        is_unknown = any(left.missing for left in self._left)
-        code = self._end("unknown" if is_unknown else "timeout")
+        has_silent_node = any(remainder.missing for remainder in self._left)
+        exit_code = self._end("unknown" if has_silent_node else "timeout")
         print_error(f"timed out; {self._what_follows()}, see `meshlb pools`")
-        for left in self._left:
-            if left.order == "up" and any(left.probes.values()):
-                name = "/".join(_place(left))
+        for remainder in self._left:
+            if remainder.order == "up" and any(remainder.probes.values()):
+                name = "/".join(_place(remainder))
                 print_error(f"{name} gets clients until it is down; run `meshlb drain {name}`")
-        return code
+        return exit_code
 
     # Waiting
 
-    def _become_empty(self, timeout_s: float | None, close: Callable[[], None]) -> bool:
-        lefts = wait_for_empty(
-            self._poll_drained, timeout_s, close_tunnels=close, progress=self._print_progress
+    def _become_empty(self, timeout_s: float | None, close_tunnels: Callable[[], None]) -> bool:
+        """Poll until all backends are empty; return False on time-out."""
+        remainders = wait_for_empty(
+            self._poll_drained,
+            timeout_s,
+            close_tunnels=close_tunnels,
+            progress=self._print_progress,
         )
-        return all(left.empty for left in lefts)
+        return all(remainder.empty for remainder in remainders)
 
     def _come_up(self, timeout_s: float | None) -> bool:
         """Poll at least once, until all backends are up; return False on time-out."""
@@ -203,75 +251,92 @@ class BackendWait:
         return True
 
     def _are_up(self) -> bool:
+        """Put healthy backends into service, poll once, and return whether all are up."""
         faults = self._admit()
         self._poll()
         if faults:
-            for left in self._left:
-                self._amend(left, probes=faults.get(_place(left), {}))
+            # Keep the health-check errors for the output, since the poll has replaced the
+            # remainders.
+            for remainder in self._left:
+                self._amend(remainder, probes=faults.get(_place(remainder), {}))
             return False
-        states = {node.state for left in self._left for node in left.nodes}
-        if states != {"up"} or any(left.missing for left in self._left):
+        states = {node.state for remainder in self._left for node in remainder.nodes}
+        if states != {"up"} or any(remainder.missing for remainder in self._left):
             return False
-        # A state may still be based on probes of the replaced release, so probe again.
-        passed = [self._probe(left)[0] for left in self._left]
-        return all(passed)
+        # "up" may still stem from checks of the release that was just replaced, so check again.
+        checks_passed = [self._probe(remainder)[0] for remainder in self._left]
+        return all(checks_passed)
 
     def _admit(self) -> dict[BackendKey, Mapping[str, str]]:
-        """Put healthy backends into service; return the probe errors of the others, by node."""
+        """Put healthy backends into service; return each other backend's errors, by node."""
         faults = {}
-        for left in self._left:
-            if (place := _place(left)) not in self._held_back:
+        for remainder in self._left:
+            backend_key = _place(remainder)
+            if backend_key not in self._held_back:
                 continue
-            if left.order not in ("up", self._held_back[place]):
-                raise NodeRefusedError(f"another command has set {place[1]} to {left.order}")
-            # Only a fault holds a backend back; a node that is silent, dead or older does not.
-            has_passed, probes = (True, {}) if left.order == "up" else self._probe(left)
-            if not has_passed and any(probes.values()):
-                faults[place] = probes
+            if remainder.order not in ("up", self._held_back[backend_key]):
+                raise NodeRefusedError(
+                    f"another command has set {backend_key[1]} to {remainder.order}"
+                )
+            # Only a failed check keeps a backend out of service. A node that gives no result,
+            # because it is silent, dead or too old, does not.
+            is_in_service = remainder.order == "up"
+            has_passed, error_by_node = (True, {}) if is_in_service else self._probe(remainder)
+            if not has_passed and any(error_by_node.values()):
+                faults[backend_key] = error_by_node
             else:
-                self._send("PUT", state_path(*place), body={"state": "up"})
-                del self._held_back[place]
+                self._send("PUT", state_path(*backend_key), body={"state": "up"})
+                del self._held_back[backend_key]
         return faults
 
-    def _probe(self, left: ProbedRemainder) -> tuple[bool, Mapping[str, str]]:
-        """Have all nodes probe a backend now; return whether it has passed, and the faults."""
-        path = f"{backend_path(*_place(left))}/probe"
+    def _probe(self, remainder: ProbedRemainder) -> tuple[bool, Mapping[str, str]]:
+        """Have all nodes run a backend's health check now.
+
+        Returns:
+            Whether it has passed, and each node's error ("" for none).
+        """
+        path = f"{backend_path(*_place(remainder))}/probe"
         try:
-            found = self._send("POST", path, ignore=self._ignored, timeout_s=PROBE_TIMEOUT_S)
+            result = self._send("POST", path, ignore=self._ignored, timeout_s=PROBE_TIMEOUT_S)
         except NodeRefusedError as refusal:
             if refusal.code != "not_found":
                 raise
-            found = {"passed": True, "nodes": {}, "missing": {}, "older": ["this node"]}
-        for name in found["older"]:
+            # The node's API has no such request. Warn below, and rely on its regular checks.
+            result = {"passed": True, "nodes": {}, "missing": {}, "older": ["this node"]}
+        for name in result["older"]:
             self._client.warn(f"{name} is too old to probe on request; its state may be outdated")
-        self._amend(left, probes=found["nodes"], missing=found["missing"])
-        return found["passed"], found["nodes"]
+        self._amend(remainder, probes=result["nodes"], missing=result["missing"])
+        return result["passed"], result["nodes"]
 
-    def _amend(self, left: ProbedRemainder, **changes: Mapping[str, str]) -> None:
+    def _amend(self, remainder: ProbedRemainder, **changes: Mapping[str, str]) -> None:
         """Update fields of a backend's latest remainder, including its raw JSON for `--json`."""
-        self._left[self._left.index(left)] = decode(ProbedRemainder, {**left.json, **changes})
+        self._left[self._left.index(remainder)] = decode(
+            ProbedRemainder, {**remainder.json, **changes}
+        )
 
     def _poll(self) -> None:
-        self._left = [self._remainder(place, self._send) for place in self._places]
+        self._left = [self._remainder(backend_key, self._send) for backend_key in self._places]
 
     def _poll_drained(self) -> Sequence[RemainderView]:
+        """Poll the backends, and fail if somebody has undone the drain of one."""
         self._poll()
-        if back := self.in_service():
-            names = ", ".join(name for _, name in back)
+        if back_in_service := self.in_service():
+            names = ", ".join(name for _, name in back_in_service)
             raise NodeRefusedError(f"another command has put {names} back into service")
         return self._left
 
-    def _remainder(self, place: BackendKey, send: Callable[..., Any]) -> ProbedRemainder:
-        path = f"{backend_path(*place)}/remainder"
+    def _remainder(self, backend_key: BackendKey, send: Callable[..., Any]) -> ProbedRemainder:
+        path = f"{backend_path(*backend_key)}/remainder"
         return decode(ProbedRemainder, send("GET", path, ignore=self._ignored))
 
-    def _send(self, method: str, path: str, **more: Any) -> Any:
+    def _send(self, method: str, path: str, **options: Any) -> Any:
         """Send a request; retry while the node does not answer or is starting."""
         deadline = time.monotonic() + ABSENCE_S_MAX
         while True:
             try:
-                return self._client.send(method, path, **more)
+                return self._client.send(method, path, **options)
             except NodeRefusedError as refusal:
+                # The code is empty if the API has sent no error, as after a time-out.
                 if refusal.code not in ("", "not_ready") or time.monotonic() >= deadline:
                     raise
             time.sleep(POLL_S)
@@ -283,18 +348,21 @@ class BackendWait:
         self._print(
             f"timed out; moving the remaining sessions within {plain_text.duration(spread_s)}"
         )
-        for start, end in paced_shares(max(left.pins for left in self._left), spread_s):
+        for start, end in paced_shares(max(remainder.pins for remainder in self._left), spread_s):
             self._move_part(start, end)
             self._poll_drained()
             self._print_progress()
-        # Only maintenance keeps away cookies that have no pin, or were pinned during the move.
-        for place in self._places:
-            self._send("PUT", state_path(*place), body={"state": "maintenance"})
+        # A draining backend still gets clients with a sticky cookie but no pin, and some of these
+        # were pinned during the move. Only maintenance keeps them away. Then move those late pins.
+        for backend_key in self._places:
+            self._send("PUT", state_path(*backend_key), body={"state": "maintenance"})
         self._move_part(0.0, 1.0)
 
     def _move_part(self, start: float, end: float) -> None:
-        for place in self._places:
-            path, body = f"{backend_path(*place)}/move", {"from": start, "to": end}
+        """Move the sessions whose keys are between `start` and `end` of the key space (0 to 1)."""
+        for backend_key in self._places:
+            path = f"{backend_path(*backend_key)}/move"
+            body = {"from": start, "to": end}
             answer = self._send("POST", path, body=body, timeout_s=STEP_S_MAX)
             self._moved += decode(MovedView, answer).moved
 
@@ -305,92 +373,106 @@ class BackendWait:
             plain_text.line(text)
 
     def _print_progress(self) -> None:
-        lines = [self._describe(replace(left, returning_s=0)) for left in self._left]
-        printed, printed_at = self._printed
-        if time.monotonic() >= printed_at + (REPEAT_EVERY_S if lines == printed else PRINT_EVERY_S):
+        # Compare the lines without the countdown `returning_s`, which changes at every poll.
+        lines = [self._describe(replace(remainder, returning_s=0)) for remainder in self._left]
+        printed_lines, printed_at = self._printed
+        interval_s = REPEAT_EVERY_S if lines == printed_lines else PRINT_EVERY_S
+        if time.monotonic() >= printed_at + interval_s:
             self._printed = lines, time.monotonic()
-            for left in self._left:
-                if not left.empty:
-                    self._print(self._describe(left))
+            for remainder in self._left:
+                if not remainder.empty:
+                    self._print(self._describe(remainder))
 
     def _end(self, outcome: str) -> int:
         """Print the last state, and return the exit code."""
         if self._as_json:
-            backends = [left.json for left in self._left]
+            backends = [remainder.json for remainder in self._left]
             show_json({"outcome": outcome, "moved": self._moved, "backends": backends})
-        for left in self._left:
-            self._print(self._describe(left))
+        for remainder in self._left:
+            self._print(self._describe(remainder))
         if self._moved:
             self._print(f"{_count(self._moved, 'pin')} moved to other backends")
         return EXIT_CODES.get(outcome, 1)
 
     def _what_follows(self) -> str:
+        """Return advice for the operator after `until_up` has ended without success."""
         if names := " ".join(map("/".join, self._held_back)):
             return f"still out of service: {names}. Repeat this command once the health checks pass"
         return "a backend gets sessions as soon as it is up"
 
     def _how_to_go_on(self) -> str:
-        drained = [left for left in self._left if left.order != "up"]
+        """Return advice for the operator after `until_empty` has ended without success."""
+        drained = [remainder for remainder in self._left if remainder.order != "up"]
         if not drained:
             return "no backend is draining"
         states = ", ".join(
-            f"{left.backend} stays {'in ' * (left.order == 'maintenance')}{left.order}"
-            for left in drained
+            f"{remainder.backend} stays"
+            f" {'in ' if remainder.order == 'maintenance' else ''}{remainder.order}"
+            for remainder in drained
         )
-        names = " ".join("/".join(_place(left)) for left in drained)
+        names = " ".join("/".join(_place(remainder)) for remainder in drained)
         return f"{states}. Repeat this command to go on, or undo it with `meshlb ready {names}`"
 
 
 def _check_members(client: AdminClient, names: Sequence[str]) -> None:
     """Raise `CommandUsageError` unless the node knows all these names."""
-    known = {each.name for each in ask_members(client)}
+    known = {member.name for member in ask_members(client)}
     known.update(ask_status(client).voters)
     if unknown := [name for name in names if name not in known]:
-        there = ", ".join(sorted(known))
-        raise CommandUsageError(f"--ignore: there is no node {unknown[0]!r}; there are: {there}")
-
-
-def _place(left: RemainderView) -> BackendKey:
-    return left.pool, left.backend
-
-
-def _counts(left: RemainderView) -> tuple[int, int, int, int]:
-    """Return the requests in flight and in queues, the tunnels, and the pins that lead there."""
-    pins = 0 if left.order == "maintenance" else left.pins
-    return left.in_flight, left.waiting, left.tunnels, pins
-
-
-def _count(number: int, thing: str) -> str:
-    return f"{number:,} {thing}{'' if number == 1 else 's'}"
-
-
-def what_is_left(left: RemainderView) -> str:
-    """Return the remainder of a backend as one line."""
-    name = f"{left.backend} of pool {left.pool}"
-    nodes = left.nodes
-    if left.empty:
-        return f"{name}: nothing is left at {', '.join(node.name for node in nodes)}"
-    things = ("running request", "queued request", "tunnel", "pin")
-    counts = [_count(n, thing) for n, thing in zip(_counts(left), things, strict=True) if n]
-    parts = [", ".join(counts)] if counts else []
-    if left.returning_s:
-        parts.append(
-            f"clients may come back for {plain_text.duration(math.ceil(left.returning_s))}"
+        known_names = ", ".join(sorted(known))
+        raise CommandUsageError(
+            f"--ignore: there is no node {unknown[0]!r}; there are: {known_names}"
         )
-    if late := [node.name for node in nodes if not node.drained]:
-        parts.append(f"not draining at {', '.join(late)}")
-    return f"{name}: {'; '.join([*parts, *_unknown(left)]) or 'no request, tunnel or pin'}"
 
 
-def _where_it_is_up(left: ProbedRemainder) -> str:
-    by_state: dict[str, list[str]] = {}
-    for node in left.nodes:
-        fault = left.probes.get(node.name)
+def _place(remainder: RemainderView) -> BackendKey:
+    return remainder.pool, remainder.backend
+
+
+def _counts(remainder: RemainderView) -> tuple[int, int, int, int]:
+    """Return the numbers of requests in flight, queued requests, tunnels and pins."""
+    # A pin leads no client to a backend in maintenance.
+    pins = 0 if remainder.order == "maintenance" else remainder.pins
+    return remainder.in_flight, remainder.waiting, remainder.tunnels, pins
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def what_is_left(remainder: RemainderView) -> str:
+    """Return the remainder of a backend as one line."""
+    name = f"{remainder.backend} of pool {remainder.pool}"
+    nodes = remainder.nodes
+    if remainder.empty:
+        return f"{name}: nothing is left at {', '.join(node.name for node in nodes)}"
+    nouns = ("running request", "queued request", "tunnel", "pin")
+    counts = [
+        _count(count, noun) for count, noun in zip(_counts(remainder), nouns, strict=True) if count
+    ]
+    parts = [", ".join(counts)] if counts else []
+    if remainder.returning_s:
+        parts.append(
+            f"clients may come back for {plain_text.duration(math.ceil(remainder.returning_s))}"
+        )
+    if not_draining := [node.name for node in nodes if not node.drained]:
+        parts.append(f"not draining at {', '.join(not_draining)}")
+    return f"{name}: {'; '.join([*parts, *_unknown(remainder)]) or 'no request, tunnel or pin'}"
+
+
+def _where_it_is_up(remainder: ProbedRemainder) -> str:
+    """Return one line with the backend's health, as each node sees it."""
+    nodes_by_state: dict[str, list[str]] = {}
+    for node in remainder.nodes:
+        fault = remainder.probes.get(node.name)
         state = f"fails its health check ({fault})" if fault else node.state
-        by_state.setdefault(state or "not configured", []).append(node.name)
-    parts = [f"{state} at {', '.join(names)}" for state, names in by_state.items()]
-    return f"{left.backend} of pool {left.pool}: {'; '.join([*parts, *_unknown(left)])}"
+        nodes_by_state.setdefault(state or "not configured", []).append(node.name)
+    parts = [f"{state} at {', '.join(names)}" for state, names in nodes_by_state.items()]
+    return (
+        f"{remainder.backend} of pool {remainder.pool}: {'; '.join([*parts, *_unknown(remainder)])}"
+    )
 
 
-def _unknown(left: RemainderView) -> list[str]:
-    return [f"unknown at {node}, as {why}" for node, why in left.missing.items()]
+def _unknown(remainder: RemainderView) -> list[str]:
+    """Return a phrase for each node that has not answered."""
+    return [f"unknown at {node}, as {why}" for node, why in remainder.missing.items()]

@@ -1,6 +1,7 @@
 """The commands unpin, forget, reload, upgrade and leave.
 
-Modules that load the views are imported late, so that `meshlb reload` starts without them.
+Some imports are inside functions, so that `meshlb reload` starts without loading `meshlb.views`,
+the classes for the admin API's responses.
 """
 
 import sys
@@ -38,7 +39,10 @@ def unpin(client: AdminClient, as_json: bool, pool: str | None, key: str) -> Non
     from meshlb.cli.identifiers import the_pool_of_key
 
     answer = client.send("DELETE", "/v1/pins", pool=the_pool_of_key(client, pool, key), key=key)
-    show_json(answer) if as_json else plain_text.line(_done(answer, "unpinned"))
+    if as_json:
+        show_json(answer)
+    else:
+        plain_text.line(_done(answer, "unpinned"))
 
 
 @click.command()
@@ -58,37 +62,39 @@ def forget(client: AdminClient, as_json: bool, is_sure: bool, member: str | None
     """
     from meshlb.cli.identifiers import the_member
 
-    gone = _lost_majority(client)
+    lost_voters = _lost_majority(client)
     member = member and the_member(client, member)
-    if member is None and not gone:
+    if member is None and not lost_voters:
         raise CommandUsageError(
             "name the MEMBER to forget (it may be left out only when the majority is lost)"
         )
-    names = gone if member is None else [member]
-    if not is_sure and (member is None or member in gone):
-        _confirm_forgetting(names, gone)
+    names = lost_voters if member is None else [member]
+    # Forgetting a voter may lose data if the cluster is without a majority.
+    may_lose_data = member is None or member in lost_voters
+    if not is_sure and may_lose_data:
+        _confirm_forgetting(names, lost_voters)
     answers = [client.send("DELETE", f"/v1/members/{in_path(name)}") for name in names]
     if as_json:
         show_json(answers[0] if member is not None else {"forgotten": names})
         return
     for answer in answers:
         plain_text.line(f"{answer['forgotten']} is forgotten")
-    if rest := [name for name in gone if name not in names]:
-        plain_text.line(f"still no majority: start or forget {', '.join(rest)} too")
+    if still_lost := [name for name in lost_voters if name not in names]:
+        plain_text.line(f"still no majority: start or forget {', '.join(still_lost)} too")
 
 
 def _lost_majority(client: AdminClient) -> list[str]:
-    """Return the unreachable voters if the node has lost the majority."""
+    """Return the unreachable voters if the node has lost the majority, or else an empty list."""
     from meshlb.cli.queries import ask_members, ask_status
 
     status = ask_status(client)
     if status.quorate or not status.voters:
         return []
-    here = {each.name for each in ask_members(client) if each.state == "alive"}
-    return [name for name in status.voters if name not in here]
+    alive = {member.name for member in ask_members(client) if member.state == "alive"}
+    return [name for name in status.voters if name not in alive]
 
 
-def _confirm_forgetting(names: list[str], gone: list[str]) -> None:
+def _confirm_forgetting(names: list[str], lost_voters: list[str]) -> None:
     """Print what may be lost, and ask for confirmation.
 
     Raises:
@@ -96,7 +102,7 @@ def _confirm_forgetting(names: list[str], gone: list[str]) -> None:
     """
     risk = (
         "this node has lost the majority, because these voters cannot be reached:"
-        f" {', '.join(gone)}."
+        f" {', '.join(lost_voters)}."
         " Start them if you can. Once all of them are forgotten, the remaining members continue"
         " without them: values and sessions that only the forgotten voters have are lost, and if"
         " those are still running behind a network partition, both sides accept clients"
@@ -168,8 +174,13 @@ def upgrade(
     rolling = RollingUpgrade(client, as_json=as_json)
     if check_for:
         result = rolling.check_for(check_for)
-        good = f"meshlb {check_for} has all options in use at {', '.join(result['checked'])}"
-        show_json(result) if as_json else plain_text.line(good)
+        success_message = (
+            f"meshlb {check_for} has all options in use at {', '.join(result['checked'])}"
+        )
+        if as_json:
+            show_json(result)
+        else:
+            plain_text.line(success_message)
         for warning in result["warnings"]:
             print_error(f"warning: {warning}")
         return
@@ -182,9 +193,12 @@ def upgrade(
         rolling.finish()
     else:
         with letting_node_read(client):
-            answer, client, process = upgrade_node(client)
+            answer, client, description = upgrade_node(client)
         refresh_schema()
-        show_json(answer) if as_json else plain_text.line(f"upgraded: {process}")
+        if as_json:
+            show_json(answer)
+        else:
+            plain_text.line(f"upgraded: {description}")
         if wait:
             wait_for_earlier(client)
 
@@ -215,8 +229,8 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
     if is_final:
         _leave_for_good(client, as_json)
         return
-    if cost := _cost_of_leaving(client):
-        echo(f"{cost}.", err=True)
+    if warning := _cost_of_leaving(client):
+        echo(f"{warning}.", err=True)
         if sys.stdin.isatty() and not is_sure and not click.confirm("Leave anyway?", err=True):
             raise NodeRefusedError("cancelled; the node keeps running")
     answer = client.send("POST", "/v1/leave")
@@ -228,15 +242,20 @@ def leave(client: AdminClient, as_json: bool, is_sure: bool, is_final: bool) -> 
 
 
 def _leave_for_good(client: AdminClient, as_json: bool) -> None:
+    """Have the other members forget the node; disable its systemd unit if it runs here."""
     answer = client.send("POST", "/v1/retire")
     folder = local_folder()
     has_unit = folder is not None and is_service(folder / CONFIG)
-    if not (is_disabled := has_unit and disable_service()):
+    is_disabled = has_unit and disable_service()
+    if not is_disabled:
         echo(REJOIN_HINT, err=True)
     elif not as_json:
         plain_text.line("the node has left, and its systemd unit is disabled")
     message = f"{', '.join(answer['forgotten_by'])} will forget it"
-    show_json(answer) if as_json else plain_text.line(message)
+    if as_json:
+        show_json(answer)
+    else:
+        plain_text.line(message)
     if has_unit and not is_disabled:
         raise IncompleteChangeError("the node is leaving, but its systemd unit is still enabled")
 
@@ -259,4 +278,5 @@ def _cost_of_leaving(client: AdminClient) -> str:
 
 
 def _done(answer: Any, word: str) -> str:
+    """Return the name of a boolean field of `answer`, with "not" in front if it is false."""
     return word if answer[word] else f"not {word}"

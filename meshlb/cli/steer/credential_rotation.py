@@ -1,6 +1,8 @@
 """`meshlb keys rotate` for admin tokens, the Redis password and the CA.
 
-The nodes make the new credential, and no response contains it: see `meshlb.node.config.rotations`.
+A rotation has two steps. After the first, the nodes accept both the old and the new credential;
+`--finish` then revokes the old one. The nodes generate the new credential themselves, and no
+response contains it: see `meshlb.node.config.rotations`.
 """
 
 from typing import Final
@@ -65,6 +67,12 @@ COMMANDS: Final = (token, redis_password, ca)
 
 @repeatable()
 def _rotate(client: AdminClient, label: str, noun: str, *, finish: bool, as_json: bool) -> None:
+    """Request one step of a rotation, and print which nodes have taken it.
+
+    Args:
+        label: the credential as the API and the command line name it, such as "redis-password".
+        noun: what the output calls it, such as "password".
+    """
     body = {"credential": label, "finish": finish}
     answer = client.send("POST", "/v1/rotations", body=body, timeout_s=ROTATE_S_MAX)
     step = decode(RotationView, answer)

@@ -1,6 +1,8 @@
-"""`meshlb keys`: the replacement of the cluster's secrets, as a whole or step by step.
+"""`meshlb keys`: rotates the secrets with which the members encrypt their traffic.
 
-The node decides whether a step is safe. No error message repeats a secret.
+A rotation installs the new secret on all members, makes them use it, and removes the old one. These
+steps can be run together or one by one. The node decides whether a step is safe. No error message
+repeats a secret.
 """
 
 import base64
@@ -52,7 +54,10 @@ def keys() -> None:
 def list_keys(client: AdminClient, as_json: bool) -> None:
     """List the ids of the secrets, and how each member uses them."""
     answer = client.ask("/v1/keys")
-    show_json(answer) if as_json else show.keys(decode_each(KeyView, answer["keys"]))
+    if as_json:
+        show_json(answer)
+    else:
+        show.keys(decode_each(KeyView, answer["keys"]))
 
 
 @keys.command()
@@ -94,17 +99,20 @@ def remove(client: AdminClient, as_json: bool, force: bool, key: str) -> None:
 
 
 def _without_subcommand(function: Callable[..., None]) -> Callable[..., None]:
-    """Call a group's function only without a subcommand; with one, refuse the group's options."""
+    """Decorate a click group's function so that it runs only if no subcommand is given.
+
+    With a subcommand, the group's own options are refused, since they would have no effect.
+    """
 
     @functools.wraps(function)
     def wrapper(**options: Any) -> None:
         context = click.get_current_context()
-        if (name := context.invoked_subcommand) is None:
+        if (subcommand := context.invoked_subcommand) is None:
             function(**options)
         elif options["stolen"]:
-            raise click.UsageError(f"--stolen replaces all credentials; leave out `{name}`")
+            raise click.UsageError(f"--stolen replaces all credentials; leave out `{subcommand}`")
         elif ParameterSource.COMMANDLINE in map(context.get_parameter_source, options):
-            raise click.UsageError(f"expected the options after `{name}`")
+            raise click.UsageError(f"expected the options after `{subcommand}`")
 
     return wrapper
 
@@ -195,7 +203,12 @@ def _report(
     as_json: bool,
     away: str = "is away and will catch up when it returns",
 ) -> None:
-    """Print the members that have acknowledged; exit code 1 if a live member has not."""
+    """Print the members that have acknowledged a step; exit with 1 if a live member has not.
+
+    Args:
+        verb: what each of them has done with the key, such as "has removed".
+        away: what to say of each dead member.
+    """
     step = decode(KeyStep, answer)
     if as_json:
         show_json(answer)

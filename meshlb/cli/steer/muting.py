@@ -1,4 +1,7 @@
-"""`meshlb mute` and `meshlb unmute`, which keep known findings from raising alarms."""
+"""`meshlb mute` and `meshlb unmute`, which keep known findings from raising alarms.
+
+A finding is a problem that `meshlb status` reports, such as backends that are down.
+"""
 
 import math
 import re
@@ -58,9 +61,11 @@ def unmute(client: AdminClient, as_json: bool, finding: str) -> None:
     if as_json:
         show_json(answer)
         return
-    still = f"; still muted: {', '.join(answer['still_muted'])}" if answer["still_muted"] else ""
+    still_muted = (
+        f"; still muted: {', '.join(answer['still_muted'])}" if answer["still_muted"] else ""
+    )
     plain_text.line(
-        f"the mute of {answer['target']} has ended{still}{plain_text.unacknowledged(answer)}"
+        f"the mute of {answer['target']} has ended{still_muted}{plain_text.unacknowledged(answer)}"
     )
 
 
@@ -69,7 +74,8 @@ def _described(mute: Mapping[str, Any]) -> str:
 
 
 def _path(finding: str) -> str:
-    target = finding.strip("[]").replace(" ", "_")  # Both forms are in `meshlb status`.
+    # `meshlb status` shows an id in brackets, and a kind with spaces, so accept these forms too.
+    target = finding.strip("[]").replace(" ", "_")
     if not re.fullmatch(r"[a-z0-9_-]{1,100}", target):
         raise CommandUsageError(
             f"expected an id that `meshlb status` shows in brackets, or a kind; found {finding!r}"

@@ -1,4 +1,8 @@
-"""Upgrades the node whose admin API a command uses, and follows that API if it changes."""
+"""Performs a hot upgrade of the node whose admin API the command is connected to.
+
+A new process takes over the node. Its configuration may give the admin API another address, token
+or certificate, so the wait for that process has to allow for such changes.
+"""
 
 import time
 from typing import Any
@@ -13,7 +17,10 @@ UPGRADE_S_MAX = 200.0
 """How long the new process may take to start, and again to be ready."""
 
 EARLIER_POLL_S = 0.5
+"""The pause between checks whether the replaced processes have exited."""
+
 UPGRADE_POLL_S = 0.1
+"""The pause between checks whether the new process is ready."""
 
 
 def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
@@ -23,26 +30,34 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
         NodeRefusedError: the upgrade has failed, or the new process does not answer.
     """
     try:
-        failed_before = ask_status(client).upgrade.failed_at
+        # Note the time of the last failed upgrade, to recognise a new failure later.
+        previous_failure_at = ask_status(client).upgrade.failed_at
     except NodeRefusedError as refusal:
-        if refusal.code != "upgrade_needed":  # See `meshlb.admin.earlier_witness`.
+        # A witness of 0.3.0 or 0.3.1 may be able to do nothing but upgrade; see
+        # `meshlb.admin.earlier_witness`.
+        if refusal.code != "upgrade_needed":
             raise
-        failed_before = None
+        previous_failure_at = None
     answer = client.send("POST", "/v1/upgrade", timeout_s=UPGRADE_S_MAX)
     process = decode(NextProcess, answer)
     pid = process.pid
-    admin = process.admin
+    new_admin_address = process.admin
     deadline = time.monotonic() + UPGRADE_S_MAX
     while time.monotonic() < deadline:
         time.sleep(UPGRADE_POLL_S)
         # The new configuration may move the admin API; after a failed upgrade it has not moved.
-        for known in (client, client.moved_to(admin) if admin else None):
-            if not known:
+        for candidate in (
+            client,
+            client.moved_to(new_admin_address) if new_admin_address else None,
+        ):
+            if not candidate:
                 continue
-            version = _version_of(known, pid, failed_before, has_worked=known is client)
-            if version is not None:
-                return answer, known, f"process {pid}{version}"
-    where = f", whose admin API is at {admin}" if admin else ""
+            suffix = _version_of(
+                candidate, pid, previous_failure_at, has_worked=candidate is client
+            )
+            if suffix is not None:
+                return answer, candidate, f"process {pid}{suffix}"
+    where = f", whose admin API is at {new_admin_address}" if new_admin_address else ""
     raise NodeRefusedError(
         f"no response from the new process {pid}{where}, within {UPGRADE_S_MAX:g} s;"
         " if the node is being drained, the upgrade may still follow"
@@ -50,33 +65,42 @@ def upgrade_node(client: AdminClient) -> tuple[Any, AdminClient, str]:
 
 
 def wait_for_earlier(client: AdminClient) -> None:
-    """Return once the node has no earlier process.
+    """Return once the processes that upgrades have replaced have exited.
+
+    Such a process keeps running while it has connections that could not be handed over.
 
     Raises:
         NodeRefusedError: the node refuses the token, or has not answered for `UPGRADE_S_MAX`.
     """
-    heard_at = time.monotonic()
+    last_response_at = time.monotonic()
     while True:
         try:
             upgrade = ask_status(client).upgrade
         except NodeRefusedError as refusal:
             # The admin API is briefly unavailable during a further upgrade.
-            if refusal.code == "unauthorized" or time.monotonic() > heard_at + UPGRADE_S_MAX:
+            if (
+                refusal.code == "unauthorized"
+                or time.monotonic() > last_response_at + UPGRADE_S_MAX
+            ):
                 raise
         else:
-            heard_at = time.monotonic()
+            last_response_at = time.monotonic()
             if not (upgrade.taking_over or upgrade.earlier):
                 return
         time.sleep(EARLIER_POLL_S)
 
 
 def _version_of(
-    client: AdminClient, pid: int, failed_before: str | None, *, has_worked: bool
+    client: AdminClient, pid: int, previous_failure_at: str | None, *, has_worked: bool
 ) -> str | None:
-    """Return the version of process `pid` as a suffix for the output; None until it is ready.
+    """Return None until the new process `pid` is ready, and then text to append to its name.
 
-    `has_worked` says that `client` reached the old process. Only then does a TLS failure prove that
-    there is a new process: at another address, the certificate may simply not match.
+    The text gives its version, or says why the admin API no longer admits this client.
+
+    Args:
+        previous_failure_at: when an upgrade last failed before this one, if ever.
+        has_worked: whether `client` could reach the old process. Only then does a TLS failure prove
+            that there is a new process: at another address, the certificate may simply not match.
 
     Raises:
         NodeRefusedError: the upgrade failed, and the old process keeps running.
@@ -91,12 +115,13 @@ def _version_of(
         # The old process accepted the token, so this is the new one, with a new configuration.
         return ", whose admin API has another token" if _is_ready(client) else None
     if status.pid == pid and (status.ready or status.drained):
-        for sentence in status.unserved_pools.values():  # It has read the file again.
-            client.warn(sentence)
+        # The new process has read the configuration again, and may be unable to serve some pools.
+        for warning in status.unserved_pools.values():
+            client.warn(warning)
         return f", meshlb {status.version}"
-    failed = status.upgrade
-    if failed.failed_at not in (None, failed_before):
-        raise NodeRefusedError(f"not upgraded, and nothing was lost: {failed.reason}")
+    upgrade = status.upgrade
+    if upgrade.failed_at not in (None, previous_failure_at):
+        raise NodeRefusedError(f"not upgraded, and nothing was lost: {upgrade.reason}")
     return None
 
 
@@ -105,4 +130,5 @@ def _is_ready(client: AdminClient) -> bool:
     try:
         return bool(client.ask("/readyz"))
     except NodeRefusedError as refusal:
+        # "unfit" means that the node has started, but is too unhealthy to want new clients.
         return refusal.code == "unfit"

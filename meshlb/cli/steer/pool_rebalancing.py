@@ -1,4 +1,8 @@
-"""`meshlb rebalance --pool`: moves sessions to a pool's emptier backends, one step at a time."""
+"""`meshlb rebalance --pool`: moves sessions to a pool's emptier backends, one step at a time.
+
+The node computes a plan: how many sessions each backend has to gain or lose. This command then
+requests the moves in small steps, and so controls their rate.
+"""
 
 import math
 import time
@@ -13,7 +17,7 @@ from meshlb.monitoring.decoded_views import decode
 from meshlb.views import PoolBalanceView, PoolStepView
 
 ANSWER_S_MAX: Final = 300.0
-"""The time-out of a request, for which the node may have to read millions of pins."""
+"""The time-out of a request; to answer, the node may have to read millions of sessions."""
 
 STEPS_PER_S: Final = 4
 PRINT_EVERY_S: Final = 2.0
@@ -27,33 +31,39 @@ LOSS: Final = (
 def rebalance_pool(
     client: AdminClient, pool: str, *, rate: int | None, is_dry_run: bool, as_json: bool
 ) -> None:
-    """Plan the moves, make them unless `is_dry_run`, and print the result."""
+    """Plan the moves, make them unless `is_dry_run`, and print the result.
+
+    `rate` is the number of sessions to move in a second; None uses the configured rate.
+    """
     path = f"/v1/pools/{in_path(pool)}/rebalance"
     plan = _ask_for_plan(client, path)
     rate = rate or plan.rate
     planned = sum(change for change in plan.changes.values() if change > 0)
-    say = (lambda _: None) if as_json else plain_text.line
+    print_line = (lambda _: None) if as_json else plain_text.line
     if not as_json:
         _show_plan(plan)
     moved = 0
     if not planned:
         limit = "their keys' hashes allow" if plan.hashes else "possible"
-        say(f"the sessions that may move are as even as {limit}; nothing was moved")
+        print_line(f"the sessions that may move are as even as {limit}; nothing was moved")
     elif is_dry_run:
-        least = plain_text.duration(math.ceil(planned / rate))
-        say(f"would move {planned:,} of the sessions in {least} or more; nothing was moved")
+        min_time = plain_text.duration(math.ceil(planned / rate))
+        print_line(
+            f"would move {planned:,} of the sessions in {min_time} or more; nothing was moved"
+        )
     else:
         printed_at = time.monotonic()
         try:
             for count in _take_steps(client, path, plan, rate):
                 moved += count
                 if time.monotonic() >= printed_at + PRINT_EVERY_S:
-                    say(f"moving: {moved:,} of {planned:,}")
+                    print_line(f"moving: {moved:,} of {planned:,}")
                     printed_at = time.monotonic()
         finally:
-            say(f"moved {moved:,} of {planned:,} sessions")
+            print_line(f"moved {moved:,} of {planned:,} sessions")
     if as_json:
         show_json({**asdict(plan), "rate": rate, "moved": moved})
+    # A shortfall is an error only if a fresh plan still has sessions to move.
     if moved < planned and not is_dry_run and any(_ask_for_plan(client, path).changes.values()):
         raise NodeRefusedError(f"pool {pool} is not even yet; repeat the command")
 
@@ -80,11 +90,12 @@ def _show_plan(plan: PoolBalanceView) -> None:
 
 def _take_steps(client: AdminClient, path: str, plan: PoolBalanceView, rate: int) -> Iterator[int]:
     """Yield how many sessions each step has moved."""
-    limit = math.ceil(rate / STEPS_PER_S)
+    sessions_per_step = math.ceil(rate / STEPS_PER_S)
+    # Each response has the rest of the plan, and a cursor (`after`) that is empty at the end.
     step = PoolStepView(moved=0, changes=plan.changes, after="")
     while True:
-        next_at = time.monotonic() + limit / rate
-        body = {"changes": step.changes, "after": step.after, "limit": limit}
+        next_at = time.monotonic() + sessions_per_step / rate
+        body = {"changes": step.changes, "after": step.after, "limit": sessions_per_step}
         step = decode(PoolStepView, client.send("POST", path, body=body, timeout_s=ANSWER_S_MAX))
         yield step.moved
         if not step.after:

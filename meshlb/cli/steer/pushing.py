@@ -1,4 +1,8 @@
-"""`meshlb push`: sends one configuration to all nodes; `meshlb.node.config.pushing` applies it."""
+"""`meshlb push`: applies one configuration on all nodes, or on none.
+
+This module collects the configuration and the files that it names, sends them to one node's admin
+API, and prints the result. `meshlb.node.config.pushing` is the nodes' side.
+"""
 
 import base64
 import getpass
@@ -42,6 +46,7 @@ NEEDS: Final = {
     "restart": "needs a restart",
     "unknown": "checked, but releases up to 0.4.1 do not list their changes",
 }
+"""The dry run's text for what a node needs in order to apply the file."""
 
 
 @click.command()
@@ -134,51 +139,64 @@ def _apply(
     upgrade: bool,
     for_upgrade: bool,
 ) -> None:
-    """Push the file. With `upgrade`, first check that nodes can upgrade, then upgrade them."""
+    """Push the file. With `upgrade`, first check that nodes can upgrade, then upgrade them.
+
+    `send(method, path, **query)` sends a request whose body is the configuration.
+    """
     rolling = RollingUpgrade(client, as_json=as_json)
-    due = set[str]()
+    to_upgrade = set[str]()
     if upgrade:
         preview = decode(PushPreviewView, send("POST", PREVIEW))
         refuse_if_any("not pushed, and nothing was changed", preview.faults)
-        if due := {name for name, each in preview.nodes.items() if each.needs == "upgrade"}:
-            rolling.check_ready(due)
-    sent = send("PUT", "/v1/configuration", for_upgrade=str(upgrade or for_upgrade).lower())
-    answer = decode(PushView, sent)
-    due |= {*answer.to_upgrade} if upgrade else set()
+        to_upgrade = {name for name, node in preview.nodes.items() if node.needs == "upgrade"}
+        if to_upgrade:
+            rolling.check_ready(to_upgrade)
+
+    raw_answer = send("PUT", "/v1/configuration", for_upgrade=str(upgrade or for_upgrade).lower())
+    answer = decode(PushView, raw_answer)
+    if upgrade:
+        to_upgrade |= {*answer.to_upgrade}
     _report(answer, as_json=as_json, upgrades=upgrade)
-    if due & {*answer.waiting_for}:
+
+    # A node that has not saved the file yet would restart with its previous one.
+    if to_upgrade & {*answer.waiting_for}:
         raise IncompleteChangeError("no node was upgraded yet; run this command again in a moment")
-    if late := answer.waiting_for:  # A member that answers has failed to save or apply it.
+    if not_applied_by := answer.waiting_for:
+        # If such a member is alive, it has failed to save or apply the file: exit with code 4.
         client.is_change_incomplete |= any(
-            each.name in late and each.state == "alive" for each in ask_members(client)
+            node.name in not_applied_by and node.state == "alive" for node in ask_members(client)
         )
-    if due:
-        rolling.run(due)
+    if to_upgrade:
+        rolling.run(to_upgrade)
     if as_json:
-        show_json(sent | rolling.result if upgrade else sent)
-    if due:
+        show_json(raw_answer | rolling.result if upgrade else raw_answer)
+    if to_upgrade:
         rolling.finish()
 
 
 def _body_of(client: AdminClient, file: str, *, is_alone: bool) -> object:
     """Return the body of the request: the configuration, and the files that go with it."""
     content = _content_of(file)
-    has_folder = file != "-" and Path(file).is_file()
-    beside = _included_by(content, Path(file) if has_folder else None)
+    has_folder = file != "-" and Path(file).is_file()  # A pipe has no files next to it.
+    attachments = _included_by(content, Path(file) if has_folder else None)
     if has_folder and not is_alone:
-        beside |= _files_of([content, *beside.values()], Path(file))
+        attachments |= _files_of([content, *attachments.values()], Path(file))
     body: object = content
-    if beside:
-        _refuse_to_leave_out(client, beside)
-        packed = {name: base64.b64encode(each).decode() for name, each in beside.items()}
-        body = {"configuration": base64.b64encode(content).decode(), "files": packed}
+    if attachments:
+        _refuse_to_leave_out(client, attachments)
+        encoded = {
+            name: base64.b64encode(attachment).decode() for name, attachment in attachments.items()
+        }
+        body = {"configuration": base64.b64encode(content).decode(), "files": encoded}
     return body
 
 
 def _require_preview(client: AdminClient) -> None:
-    if "upgrades" not in (own := own_member(client)).features:
+    """Refuse to go on if the node's release has neither `--dry-run` nor `--upgrade`."""
+    member = own_member(client)
+    if "upgrades" not in member.features:
         raise NodeRefusedError(
-            f"{own.name} runs meshlb {own.version}, which has neither --dry-run nor"
+            f"{member.name} runs meshlb {member.version}, which has neither --dry-run nor"
             " --upgrade, so nothing was pushed. Upgrade it first; or use `meshlb check`, `meshlb"
             " push --for-upgrade`, and then `meshlb upgrade` on each node"
         )
@@ -216,6 +234,7 @@ def _report(answer: PushView, *, as_json: bool, upgrades: bool) -> None:
 
 
 def _name_witnesses(answer: PushView | PushPreviewView) -> None:
+    """Warn of changes that have to be repeated by hand on witnesses, the members that only vote."""
     for name, changes in answer.for_witnesses.items():
         echo(
             f"meshlb: warning: the witness {name} takes no pushes, and may lose contact. Repeat"
@@ -226,8 +245,8 @@ def _name_witnesses(answer: PushView | PushPreviewView) -> None:
 
 def _content_of(file: str) -> bytes:
     try:
-        with click.open_file(file, "rb") if file == "-" else open_to_read(Path(file)) as read:
-            content = read.read(FILE_BYTES_MAX + 1)
+        with click.open_file(file, "rb") if file == "-" else open_to_read(Path(file)) as stream:
+            content = stream.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise CommandUsageError(f"{file}: {error.strerror or error}; nothing was pushed") from None
     if len(content) > FILE_BYTES_MAX:
@@ -236,19 +255,23 @@ def _content_of(file: str) -> bytes:
 
 
 def _included_by(content: bytes, file: Path | None) -> dict[str, bytes]:
-    """Return the included files to send; warn of those that each node has to have itself."""
+    """Return the included files to send; warn of those that each node has to have itself.
+
+    `file` is the path of the configuration `content`, or None if that came from a pipe.
+    """
     from meshlb.config import includes
     from meshlb.config.loader import read_content
     from meshlb.config.values.include_patterns import is_shared, patterns_in
 
     patterns = patterns_in(includes.document_of(content))
-    if own := [each for each in patterns if not is_shared(each)]:
+    # A push carries only the files in the configuration's folder or below.
+    if outside := [pattern for pattern in patterns if not is_shared(pattern)]:
         echo(
-            f"not sent, because the path is absolute or leaves the folder: {', '.join(own)}; each"
-            " node includes its own files",
+            f"not sent, because the path is absolute or leaves the folder: {', '.join(outside)};"
+            " each node includes its own files",
             err=True,
         )
-    if own == patterns:
+    if outside == patterns:  # There is nothing to send.
         return {}
     if file is None:
         raise CommandUsageError(
@@ -264,20 +287,23 @@ def _included_by(content: bytes, file: Path | None) -> dict[str, bytes]:
 
 
 def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
-    """Return the files to send with a configuration; warn of named files that are missing."""
+    """Return the certificates and other files to send; warn of named files that are missing.
+
+    `contents` has the text of the configuration at `file`, and of the files that it includes.
+    """
     from meshlb.config.attached_files import beside, named_in
     from meshlb.config.includes import document_of
 
-    documents = [document_of(each) for each in contents]
+    documents = [document_of(content) for content in contents]
     found = dict[str, bytes]()
     try:
         for document in documents:
             found |= beside(document, file.absolute().parent)
     except ValueError as error:
         raise CommandUsageError(f"{error}; nothing was pushed") from None
-    if others := [name for name in named_in(*documents) if name not in found]:
+    if missing := [name for name in named_in(*documents) if name not in found]:
         echo(
-            f"not sent, because not found next to {file}: {', '.join(others)}; each node uses its"
+            f"not sent, because not found next to {file}: {', '.join(missing)}; each node uses its"
             " own copy",
             err=True,
         )
@@ -286,7 +312,8 @@ def _files_of(contents: list[bytes], file: Path) -> dict[str, bytes]:
 
 def _refuse_to_leave_out(client: AdminClient, beside: Collection[str]) -> None:
     """Refuse to send files to a node whose version cannot receive them."""
-    if "files" not in (member := own_member(client)).features:
+    member = own_member(client)
+    if "files" not in member.features:
         raise NodeRefusedError(
             f"{member.name} runs meshlb {member.version}, which cannot receive files"
             f" with a push: upgrade it first, or copy {', '.join(beside)} to each node and push"
@@ -323,22 +350,22 @@ def _user_at_host() -> str:
 
 @contextmanager
 def _printing_progress(client: AdminClient) -> Iterator[None]:
-    """Print on stderr, from time to time, which nodes are still checking."""
+    """While the block runs, print on stderr which nodes are still checking the pushed file."""
     has_ended = threading.Event()
 
-    def look() -> None:
-        before = ""
+    def poll_and_print() -> None:
+        last_printed = ""
         while not has_ended.wait(POLL_S):
             try:
                 waiting_for = ask_status(client).config.waiting_for or ()
             except NodeRefusedError:
                 continue
             names = ", ".join(waiting_for)
-            if names and names != before and not has_ended.is_set():
+            if names and names != last_printed and not has_ended.is_set():
                 echo(f"waiting for {names}", err=True)
-                before = names
+                last_printed = names
 
-    reporter = threading.Thread(target=look, daemon=True)
+    reporter = threading.Thread(target=poll_and_print, daemon=True)
     reporter.start()
     try:
         yield

@@ -1,4 +1,9 @@
-"""`meshlb rebalance`: has a node spread long-lived connections evenly, and shows the progress."""
+"""`meshlb rebalance`: has a node spread long-lived connections evenly, and shows the progress.
+
+The node leads the rebalance, in which the fuller nodes close connections so that their clients
+reconnect elsewhere. In its responses, the field `websockets` counts connections of whichever kind
+is being spread.
+"""
 
 import math
 import time
@@ -26,7 +31,7 @@ from meshlb.views import RebalanceView
 PATH: Final = "/v1/rebalance"
 
 ANSWER_S_MAX: Final = 30.0
-"""The time-out of a request, for which the node may wait for silent members."""
+"""The time-out of a request; the node may first wait for members that do not answer."""
 
 PRINT_EVERY_S: Final = 2.0
 
@@ -89,25 +94,28 @@ def rebalance(
             raise CommandUsageError("--pool can only be combined with --dry-run and --rate")
         rebalance_pool(client, pool, rate=rate, is_dry_run=dry_run, as_json=as_json)
         return
-    if status + stop + bool(kind or dry_run or rate or force) > 1:
+    has_start_options = bool(kind or dry_run or rate or force)
+    if status + stop + has_start_options > 1:  # The three modes exclude each other.
         raise CommandUsageError("--status and --stop cannot be combined with other options")
     if status or stop:
-        state = _send(client, "DELETE" if stop else "GET")
+        view = _send(client, "DELETE" if stop else "GET")
     else:
         body: dict[str, object] = {"rate": rate, "force": force, "dry_run": dry_run}
-        if kind not in (None, ConnectionKind.WEBSOCKETS):  # Releases up to 0.3.2 refuse the key.
+        # Leave out the default kind, because releases up to 0.3.2 refuse the key "kind".
+        if kind not in (None, ConnectionKind.WEBSOCKETS):
             body["kind"] = kind
         try:
-            state = _send(client, "POST", body)
-            state = _follow(client, state, is_quiet=as_json)
+            view = _send(client, "POST", body)
+            view = _follow(client, view, is_quiet=as_json)
         except KeyboardInterrupt:
+            # The rebalance runs in the node, so it would go on without this command.
             if not dry_run:
                 _show(_send(client, "DELETE"), as_json=as_json)
             raise
-    is_as_asked = status or stop or state.state in ("planned", "even")
-    _show(state, as_json=as_json, has_summary=is_as_asked)
-    if not is_as_asked:
-        raise NodeRefusedError(_summary(state))
+    has_succeeded = status or stop or view.state in ("planned", "even")
+    _show(view, as_json=as_json, has_summary=has_succeeded)
+    if not has_succeeded:
+        raise NodeRefusedError(_summary(view))
 
 
 def _send(client: AdminClient, method: str, body: dict[str, object] | None = None) -> RebalanceView:
@@ -120,69 +128,74 @@ def _send(client: AdminClient, method: str, body: dict[str, object] | None = Non
         if refusal.code != "not_found":
             raise
         raise NodeRefusedError("this node's release cannot rebalance; ask a newer node") from None
-    # All fields have defaults, so read `state` explicitly: that fails if the peer is not meshlb.
+    # All fields have defaults, so any JSON would decode. Reading "state" explicitly raises an error
+    # if the response is not from meshlb.
     return decode(RebalanceView, {**answer, "state": answer["state"]})
 
 
-def _follow(client: AdminClient, state: RebalanceView, *, is_quiet: bool) -> RebalanceView:
+def _follow(client: AdminClient, view: RebalanceView, *, is_quiet: bool) -> RebalanceView:
     """Print the progress of a rebalance until it has ended, and return its last state."""
-    printed = ""
+    last_printed = ""
     printed_at = -math.inf
-    while state.state == "running":
-        counts = ", ".join(f"{node.name} {node.websockets:,}" for node in state.nodes)
-        text = f"{_closed(state)}: {counts}"
-        if not is_quiet and text != printed and time.monotonic() >= printed_at + PRINT_EVERY_S:
+    while view.state == "running":
+        counts = ", ".join(f"{node.name} {node.websockets:,}" for node in view.nodes)
+        text = f"{_closed(view)}: {counts}"
+        if not is_quiet and text != last_printed and time.monotonic() >= printed_at + PRINT_EVERY_S:
             plain_text.line(text)
-            printed = text
+            last_printed = text
             printed_at = time.monotonic()
         time.sleep(STEP_S)
-        state = _send(client, "GET")
-    if state.state == "none":
+        view = _send(client, "GET")
+    if view.state == "none":
         raise NodeRefusedError("the rebalance has ended, as its node was restarted or upgraded")
-    return state
+    return view
 
 
-def _show(state: RebalanceView, *, as_json: bool, has_summary: bool = True) -> None:
+def _show(view: RebalanceView, *, as_json: bool, has_summary: bool = True) -> None:
     if as_json:
-        show_json(state.json)
+        show_json(view.json)
         return
-    if state.nodes:
-        table = console.TextTable("node", "#before", f"#{_noun(state)}", "#surplus")
-        for node in state.nodes:
-            numbers = (f"{each:,}" for each in (node.before, node.websockets, node.surplus))
+    if view.nodes:
+        table = console.TextTable("node", "#before", f"#{_noun(view)}", "#surplus")
+        for node in view.nodes:
+            numbers = (f"{number:,}" for number in (node.before, node.websockets, node.surplus))
             table.add_row(node.name, *numbers)
         console.show(table)
-    for name, reason in state.left_out.items():
+    for name, reason in view.left_out.items():
         plain_text.line(f"{name} does not take part: {reason}")
-    for kind, counts in state.others.items():
+    # Point out other kinds of connections that are uneven too.
+    for kind, counts in view.others.items():
         if surplus_of({NodeName(name): count for name, count in counts.items()}):
-            numbers_at = ", ".join(f"{name} {count:,}" for name, count in counts.items())
+            counts_by_node = ", ".join(f"{name} {count:,}" for name, count in counts.items())
             advice = f"`--kind {kind}` spreads them" if kind in KINDS else "no rebalance moves them"
-            plain_text.line(f"{NOUNS.get(kind, kind)} are uneven and stay ({numbers_at}); {advice}")
+            plain_text.line(
+                f"{NOUNS.get(kind, kind)} are uneven and stay ({counts_by_node}); {advice}"
+            )
     if has_summary:
-        plain_text.line(_summary(state))
+        plain_text.line(_summary(view))
 
 
-def _noun(state: RebalanceView) -> str:
-    return NOUNS.get(state.kind, "connections")
+def _noun(view: RebalanceView) -> str:
+    """Return what to call the connections that are being spread, such as "WebSockets"."""
+    return NOUNS.get(view.kind, "connections")
 
 
-def _closed(state: RebalanceView) -> str:
-    more = f" of about {state.expected:,}" if state.closed < state.expected else ""
-    return f"closed {state.closed:,}{more}"
+def _closed(view: RebalanceView) -> str:
+    of_expected = f" of about {view.expected:,}" if view.closed < view.expected else ""
+    return f"closed {view.closed:,}{of_expected}"
 
 
-def _summary(state: RebalanceView) -> str:
-    closed = state.closed
-    expected = state.expected
-    noun = _noun(state)
-    match state.state:
+def _summary(view: RebalanceView) -> str:
+    closed = view.closed
+    expected = view.expected
+    noun = _noun(view)
+    match view.state:
         case "none":
             return "this node knows of no rebalance"
         case "planned" if expected:
-            least = plain_text.duration(math.ceil(expected / state.rate))
+            min_time = plain_text.duration(math.ceil(expected / view.rate))
             return (
-                f"would close about {expected:,} {noun} in {least} or more, as clients come"
+                f"would close about {expected:,} {noun} in {min_time} or more, as clients come"
                 " back to any node; nothing was closed"
             )
         case "planned" | "even" if not closed:
@@ -190,8 +203,8 @@ def _summary(state: RebalanceView) -> str:
         case "even":
             return f"the nodes are {EVEN}, after {closed:,} {noun} were closed"
         case "running":
-            kind = "an automatic" if state.automatic else "a"
-            return f"{state.leader} leads {kind} rebalance, and has {_closed(state)}"
+            kind = "an automatic" if view.automatic else "a"
+            return f"{view.leader} leads {kind} rebalance, and has {_closed(view)}"
         case "stopped":
-            return f"stopped {state.reason}, after {closed:,} {noun} were closed"
-    return f"not rebalanced: {state.reason}"
+            return f"stopped {view.reason}, after {closed:,} {noun} were closed"
+    return f"not rebalanced: {view.reason}"

@@ -1,8 +1,8 @@
 """Upgrades the members of a cluster one after the other, through the admin API of one of them.
 
-That node comes last, because its upgrade may change its admin API, or be a downgrade to a release
-that cannot ask the others. Each run finds out from the members what is left to do, so an
-interrupted run needs no record.
+The node that the command is connected to comes last. Its upgrade may change its admin API, or be a
+downgrade to a release that cannot tell the others to upgrade. Each run finds out from the members
+what is left to do, so nothing has to be saved in order to resume an interrupted run.
 """
 
 import time
@@ -17,24 +17,34 @@ from meshlb.monitoring.decoded_views import decode_each
 from meshlb.views import MemberUpgradeView, MemberView
 
 ASK_S_MAX: Final = 110.0
-"""How long to wait for the node, which waits for the checks of all members."""
+"""The time-out of a request to `/v1/upgrades`; the node may wait for the checks of all members."""
 
 AWAY_S_MAX: Final = 15.0
-"""How long to wait for a silent member, which an interrupted run may have left in its upgrade."""
+"""How long to wait for a member that does not answer, before an upgrade begins.
+
+It may be in the middle of an upgrade that an interrupted run has started.
+"""
 
 DEAD_S_MAX: Final = 75.0
-"""How long a member may seem dead in its upgrade: the old process resumes after a minute."""
+"""How long a member may seem dead during its upgrade.
+
+If the new process does not get ready, the old one resumes serving after a minute.
+"""
 
 STEADY_S: Final = 2.0
-"""How long an upgraded member must stay ready before the next one has its turn."""
+"""How long an upgraded member must stay ready before the next one is upgraded."""
 
 OLDER_STEADY_S: Final = 6.0
-"""`STEADY_S` for releases up to 0.4.1, which do not report, so only probes detect a crash."""
+"""Replaces `STEADY_S` for a member that now runs a release up to 0.4.1.
+
+Such a member does not report its state, so a crash shows only when its gossip probes fail.
+"""
 
 POLL_S: Final = 0.25
 
 Members = Mapping[str, MemberUpgradeView]
-"""The items of `/v1/upgrades`, by their names."""
+"""The items of `/v1/upgrades`, by member name. An item's `pid` is 0 if the member has not answered.
+"""
 
 
 class RollingUpgrade:
@@ -54,57 +64,81 @@ class RollingUpgrade:
 
     @property
     def result(self) -> dict[str, list[str]]:
-        """The attributes, for `--json`."""
+        """The names of the upgraded members and of those left out, for `--json`."""
         return {"upgraded": self.upgraded, "by_hand": self.by_hand}
 
     def check_for(self, release: str) -> dict[str, list[str]]:
-        """Make sure that `release` knows all options in use; return the result for `--json`."""
+        """Check before a downgrade that `release` knows all options in use; return the JSON."""
         members = self._ask(release=release)
         refuse_if_any(f"not ready for meshlb {release}", _faults(members))
-        warnings = by_line({name: each.warnings for name, each in members.items()})
+        warnings = by_line({name: member.warnings for name, member in members.items()})
         return {"checked": [*members], "warnings": [*warnings]}
 
     def check_ready(self, names: Collection[str] | None = None) -> None:
-        """Make sure that all members are ready, and that none of `names` is a container."""
+        """Wait until all members are ready, and refuse if one of `names` runs in a container.
+
+        None stands for all members.
+        """
         refuse_if_any(
             "nothing was changed",
             (
                 f"{name}: an upgrade would end its container. Give the container the new image or"
                 " file, and replace it; see docs/containers.md"
-                for name, each in self._when_ready().items()
-                if each.is_container and (names is None or name in names)
+                for name, member in self._when_ready().items()
+                if member.is_container and (names is None or name in names)
             ),
         )
 
     def run(self, names: Collection[str] | None = None) -> None:
-        """Upgrade those of `names`, or of all members, whose installed release or file needs it."""
-        if "upgrades" not in (own := own_member(self._client)).features:
-            self._upgrade_own(own.name)  # Up to 0.4.1, a node cannot ask the others.
+        """Upgrade the members in `names` (None for all) that need it.
+
+        A member needs an upgrade if another release is installed than it runs, or if its
+        configuration file has changes that a reload cannot apply.
+        """
+        node = own_member(self._client)
+        if "upgrades" not in node.features:
+            # A node up to 0.4.1 cannot tell the others to upgrade, so it has to go first.
+            self._upgrade_own(node.name)
             if "upgrades" not in own_member(self._client).features:
                 raise IncompleteChangeError(
-                    f"the release at {own.name} cannot upgrade other nodes: run `meshlb upgrade`"
+                    f"the release at {node.name} cannot upgrade other nodes: run `meshlb upgrade`"
                     " on each of them, one after the other"
                 )
+
         self._when_ready()
-        members = self._ask(check="true")
-        members = {name: each for name, each in members.items() if names is None or name in names}
+        members = self._ask(check="true")  # Each checks its files with its installed release.
+        members = {
+            name: member for name, member in members.items() if names is None or name in names
+        }
         refuse_if_any("the check failed, so these nodes keep running as they are", _faults(members))
-        due = [n for n, m in members.items() if m.installed != m.version or m.has_changes]
-        self.check_ready(names if all(each.is_container for each in members.values()) else due)
-        for name, each in sorted(members.items(), key=lambda item: item[1].is_self):
-            is_other = each.installed != each.version
+        to_upgrade = [
+            name
+            for name, member in members.items()
+            if member.installed != member.version or member.has_changes
+        ]
+        # If all members are containers, refuse even if none of them is due for an upgrade.
+        are_all_containers = all(member.is_container for member in members.values())
+        self.check_ready(names if are_all_containers else to_upgrade)
+
+        # The connected node (`is_self`) sorts last.
+        for name, member in sorted(members.items(), key=lambda item: item[1].is_self):
+            changes_version = member.installed != member.version
             if name in self.upgraded:
                 continue
-            if each.is_older:
+            if member.is_older:  # It runs a release up to 0.4.1.
                 self.by_hand.append(name)
-            elif name in due:
-                goal = f"from {each.version} to {each.installed}"
-                self._print(f"{name}: upgrading {goal if is_other else 'to apply its file'}")
-                if (now := self._when_ready().get(name)) is None or now.pid != each.pid:
+            elif name in to_upgrade:
+                goal = f"from {member.version} to {member.installed}"
+                self._print(f"{name}: upgrading {goal if changes_version else 'to apply its file'}")
+                current = self._when_ready().get(name)
+                if current is None or current.pid != member.pid:
                     raise self._stopped(f"{name}: something else has just upgraded or stopped it")
-                self._upgrade_own(name) if each.is_self else self._upgrade_other(each)
+                if member.is_self:
+                    self._upgrade_own(name)
+                else:
+                    self._upgrade_other(member)
             else:
-                self._print(f"{name}: already runs the installed meshlb {each.version}")
+                self._print(f"{name}: already runs the installed meshlb {member.version}")
 
     def finish(self) -> None:
         """Print the result, or raise `IncompleteChangeError` if members need a manual upgrade."""
@@ -116,48 +150,65 @@ class RollingUpgrade:
         self._print(f"done: upgraded {', '.join(sorted(self.upgraded)) or 'no node'}")
 
     def _upgrade_own(self, name: str) -> None:
+        """Upgrade the connected node, and follow its admin API if that moves."""
         try:
-            _, self._client, process = upgrade_node(self._client)
+            _, self._client, description = upgrade_node(self._client)
         except NodeRefusedError as error:
             raise self._stopped(f"{name}: {error.message}") from None
-        self._done(name, process)
+        self._done(name, description)
 
     def _upgrade_other(self, before: MemberUpgradeView) -> None:
+        """Have the connected node upgrade another member, and wait until that is ready again.
+
+        `before` is the member's state before the upgrade.
+        """
         name = before.name
-        pid = before.pid
-        self._client.send("POST", f"/v1/upgrades/{in_path(name)}", pid=str(pid))
-        changed_at = begun_at = time.monotonic()
-        last = None
+        old_pid = before.pid
+        self._client.send("POST", f"/v1/upgrades/{in_path(name)}", pid=str(old_pid))
+        changed_at = started_at = time.monotonic()
+        last_state = None
         while True:
-            now = self._ask().get(name) or MemberUpgradeView(name=name, not_ready="it has left")
-            if last != (last := (now.pid, now.not_ready)):
+            current = self._ask().get(name) or MemberUpgradeView(name=name, not_ready="it has left")
+            state = (current.pid, current.not_ready)
+            if state != last_state:
                 changed_at = time.monotonic()
-            steady_s = STEADY_S if now.pid else OLDER_STEADY_S
-            if not now.not_ready and time.monotonic() >= changed_at + steady_s:
+            last_state = state
+            # Without a pid, a ready member runs a release that does not report one.
+            steady_s = STEADY_S if current.pid else OLDER_STEADY_S
+            if not current.not_ready and time.monotonic() >= changed_at + steady_s:
                 break
-            is_lost = not now.pid and time.monotonic() > changed_at + DEAD_S_MAX
-            if is_lost or time.monotonic() > begun_at + 2 * UPGRADE_S_MAX:
-                reason = now.not_ready or "it keeps restarting"
+            is_lost = not current.pid and time.monotonic() > changed_at + DEAD_S_MAX
+            if is_lost or time.monotonic() > started_at + 2 * UPGRADE_S_MAX:
+                reason = current.not_ready or "it keeps restarting"
                 raise self._stopped(f"{name}: has not come back, as {reason}; see its log")
             time.sleep(POLL_S)
-        if now.pid == pid:
-            faults = [f"{name}: {fault}" for fault in now.faults]
+        if current.pid == old_pid:  # The old process has resumed.
+            faults = [f"{name}: {fault}" for fault in current.faults]
             raise self._stopped(f"{name}: not upgraded, and serves as before", *faults)
-        process = f"process {now.pid}, " if now.pid else ""
-        self._done(name, f"{process}meshlb {now.version or before.installed}")
+        process = f"process {current.pid}, " if current.pid else ""
+        self._done(name, f"{process}meshlb {current.version or before.installed}")
 
     def _when_ready(self) -> Members:
-        """Return the members once all are ready: an upgrade needs the others to stand in."""
-        begun_at = time.monotonic()
+        """Wait until all members are ready, and return them.
+
+        The other members have to stand in for the one that is being upgraded.
+        """
+        started_at = time.monotonic()
         printed = set[str]()
         while True:
             members = self._ask()
-            late = [each for each in members.values() if each.not_ready or not each.version]
-            if not late:
+            unready = [
+                member for member in members.values() if member.not_ready or not member.version
+            ]
+            if not unready:
                 return members
-            reasons = [f"{each.name}: {each.not_ready or 'it is starting'}" for each in late]
-            timeout_s = UPGRADE_S_MAX if all(each.pid for each in late) else AWAY_S_MAX
-            if time.monotonic() > begun_at + timeout_s:
+            reasons = [
+                f"{member.name}: {member.not_ready or 'it is starting'}" for member in unready
+            ]
+            # A member that answers may be starting a new process, which takes longer.
+            do_all_answer = all(member.pid for member in unready)
+            timeout_s = UPGRADE_S_MAX if do_all_answer else AWAY_S_MAX
+            if time.monotonic() > started_at + timeout_s:
                 raise self._stopped(
                     *reasons,
                     "all members must be ready. Start or `meshlb forget` a missing one; or do"
@@ -177,6 +228,7 @@ class RollingUpgrade:
         self._print(f"{name}: upgraded: {process}")
 
     def _stopped(self, *reasons: str) -> NodeRefusedError:
+        """Return an error with `reasons`, what was upgraded so far, and how to continue."""
         done = ", ".join(self.upgraded) or "no node"
         advice = f"stopped after upgrading {done}; to continue, run this command again"
         return NodeRefusedError("\nmeshlb: ".join([*reasons, advice]))
@@ -186,27 +238,27 @@ class RollingUpgrade:
 
 
 def own_member(client: AdminClient) -> MemberView:
-    """Return the item of `/v1/members` for the node that is asked."""
-    return next(each for each in ask_members(client) if each.is_self)
+    """Return the item of `/v1/members` for the node that `client` is connected to."""
+    return next(member for member in ask_members(client) if member.is_self)
 
 
 def _faults(members: Members) -> list[str]:
     """Return each fault of a check once, with the members that have it."""
-    found = {
-        name: each.faults if each.pid else [f"not checked, as {each.not_ready}"]
-        for name, each in members.items()
-        if not each.is_older
+    faults_by_member = {
+        name: member.faults if member.pid else [f"not checked, as {member.not_ready}"]
+        for name, member in members.items()
+        if not member.is_older
     }
-    return [f"{', '.join(names)}: {fault}" for fault, names in by_line(found).items()]
+    return [f"{', '.join(names)}: {fault}" for fault, names in by_line(faults_by_member).items()]
 
 
-def by_line(lines: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
-    """Return for each line the nodes that have reported it."""
-    nodes: dict[str, list[str]] = {}
-    for name, own in lines.items():
-        for line in dict.fromkeys(own):
-            nodes.setdefault(line, []).append(name)
-    return nodes
+def by_line(lines_by_node: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
+    """Invert a mapping from nodes to lines of text, so that each line is printed only once."""
+    nodes_by_line: dict[str, list[str]] = {}
+    for name, node_lines in lines_by_node.items():
+        for line in dict.fromkeys(node_lines):
+            nodes_by_line.setdefault(line, []).append(name)
+    return nodes_by_line
 
 
 def refuse_if_any(summary: str, faults: Iterable[str]) -> None:

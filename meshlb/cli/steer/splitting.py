@@ -53,18 +53,22 @@ def split(
         body = {"weights": weights, "move": moves_sessions}
         answer = client.send("PUT", _path(_to_change(splits, weights)), body=body)
     else:
-        show_json({"splits": [each.json for each in splits]}) if as_json else _show(splits)
+        if as_json:
+            show_json({"splits": [split.json for split in splits]})
+        else:
+            _show(splits)
         return
     if as_json:
         show_json(answer)
         return
     if changed := decode_each(SplitView, answer["splits"]):
         _show(changed)
-    but = plain_text.unacknowledged(answer)
-    plain_text.line(f"split {answer['split']}: {'reset' if reset else 'changed'}{but}")
+    unacknowledged = plain_text.unacknowledged(answer)
+    plain_text.line(f"split {answer['split']}: {'reset' if reset else 'changed'}{unacknowledged}")
 
 
 def _weights_in(words: Sequence[str]) -> dict[str, int]:
+    """Parse arguments of the form POOL=WEIGHT."""
     weights: dict[str, int] = {}
     for word in words:
         pool, _, text = word.partition("=")
@@ -84,12 +88,14 @@ def _weights_in(words: Sequence[str]) -> dict[str, int]:
 
 def _to_change(splits: Sequence[SplitView], pools: Collection[str]) -> SplitView:
     """Return the split between exactly these pools: a weight means nothing without the others."""
-    in_use = [each for each in splits if each.routes]
-    for each in in_use:
-        if _pools_of(each) == set(pools):
-            return each
-    near = [each for each in in_use if not _pools_of(each).isdisjoint(pools)] or in_use
-    known = "; ".join(dict.fromkeys(map(split_wording.weights, near)))
+    # A split without routes is no longer configured; only an operator's override of it is left.
+    in_use = [split for split in splits if split.routes]
+    for split in in_use:
+        if _pools_of(split) == set(pools):
+            return split
+    # For the error message, prefer the splits that have at least one of these pools.
+    similar = [split for split in in_use if not _pools_of(split).isdisjoint(pools)] or in_use
+    known = "; ".join(dict.fromkeys(map(split_wording.weights, similar)))
     raise CommandUsageError(
         f"expected a weight for each pool of a split, but found {', '.join(pools)}; "
         + (f"the node has: {known}" if known else "no route of this node has `split`")
@@ -101,12 +107,13 @@ def _to_reset(splits: Sequence[SplitView], words: Sequence[str]) -> SplitView:
     if any("=" in word for word in words):
         raise CommandUsageError("--reset takes the names of pools, without weights")
     named = set(words)
-    exact = [each for each in splits if named in (_pools_of(each), {each.name})]
-    found = exact or [each for each in splits if named <= _pools_of(each)]
-    found = [each for each in found if each.override] or found
-    if len({each.name for each in found}) == 1:
-        return found[0]
-    known = ", ".join(dict.fromkeys(each.name for each in found or splits)) or "none"
+    # Prefer an exact match to a split that has further pools, and then one that has an override.
+    exact = [split for split in splits if named in (_pools_of(split), {split.name})]
+    candidates = exact or [split for split in splits if named <= _pools_of(split)]
+    candidates = [split for split in candidates if split.override] or candidates
+    if len({split.name for split in candidates}) == 1:
+        return candidates[0]
+    known = ", ".join(dict.fromkeys(split.name for split in candidates or splits)) or "none"
     raise CommandUsageError(f"expected the pools of one split after --reset; the node has: {known}")
 
 
@@ -121,12 +128,14 @@ def _path(split: SplitView) -> str:
 def _show(splits: Sequence[SplitView]) -> None:
     """Print a table for each split, with a row for each of its pools."""
     for split in splits:
+        # A split without routes is no longer configured; only its override is left.
         if not split.routes:
             plain_text.line(f"split {split.name}: {split_wording.summary(split)}")
             continue
         title = legible(f"split {split.name}, at {_routes(split.routes)}")
-        names = ("pool", "#new sessions here", "#weight", "#in file", "#pins in cluster", "~")
-        table = console.TextTable(*names, title=title)
+        # "#" marks a column of numbers, and "~" one whose text may wrap.
+        columns = ("pool", "#new sessions here", "#weight", "#in file", "#pins in cluster", "~")
+        table = console.TextTable(*columns, title=title)
         for pool in split.pools:
             numbers = (pool.weight, pool.configured_weight, pool.pins)
             cells = (split_wording.percent(pool.share), *(f"{number:,}" for number in numbers))
@@ -141,5 +150,7 @@ def _show(splits: Sequence[SplitView]) -> None:
 
 
 def _routes(routes: Sequence[str]) -> str:
-    more = len(routes) - ROUTES_NAMED_MAX
-    return ", ".join(routes[:ROUTES_NAMED_MAX]) + (f" and {more:,} more routes" if more > 0 else "")
+    unnamed_count = len(routes) - ROUTES_NAMED_MAX
+    return ", ".join(routes[:ROUTES_NAMED_MAX]) + (
+        f" and {unnamed_count:,} more routes" if unnamed_count > 0 else ""
+    )

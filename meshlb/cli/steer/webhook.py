@@ -10,7 +10,7 @@ from meshlb.cli.exit_codes import NodeRefusedError
 from meshlb.cli.options import admin_options
 
 TIMEOUT_S: Final = 150.0
-"""How long to wait for the node, which gives up on the receiver sooner."""
+"""How long to wait for the node; its own time-out for the webhook's receiver is shorter."""
 
 
 @click.group()

@@ -31,7 +31,8 @@ def weight(
     WEIGHT is its share of the new sessions, relative to the other backends of the pool: 0 to 1000.
     Existing sessions stay where they are. It lasts through reloads and restarts, until --reset.
     """
-    if is_reset == (given is not None):
+    has_weight = given is not None
+    if is_reset == has_weight:  # Both, or neither.
         raise CommandUsageError("give either a WEIGHT or --reset")
     body = None if given is None else {"weight": _weight_in(given)}
     pool, backend = the_backend(client, pool, backend)
@@ -41,8 +42,10 @@ def weight(
         show_json(answer)
         return
     source = "as configured" if is_reset else f"configured: {answer['configured_weight']}"
-    but = plain_text.unacknowledged(answer)
-    plain_text.line(f"{backend} of pool {pool}: weight {answer['weight']} ({source}){but}")
+    unacknowledged = plain_text.unacknowledged(answer)
+    plain_text.line(
+        f"{backend} of pool {pool}: weight {answer['weight']} ({source}){unacknowledged}"
+    )
     warn_if_closed(client, pool)
 
 
