@@ -18,38 +18,42 @@ _HIDDEN: Final = re.compile(r"/(tmp|var/tmp|home|root|run/user)/")
 systemd.exec(5)."""
 
 _WILDCARDS: Final = {"": "0.0.0.0", "*": "0.0.0.0", "localhost": "127.0.0.1"}
+"""The IP address that a listener binds for each shorthand of other proxies."""
 
 
 def backend_address(text: str, port: int | None = None) -> Address | None:
-    """Return the address of a backend, or None if `text` is not one.
+    """Return the address of a backend, or None if `text` is not a valid address.
 
-    `port` is used if the text has none. As in HAProxy, IPv6 addresses need no brackets, and Unix
+    `port` is used if the text has no port. As in HAProxy, IPv6 addresses need no brackets, and Unix
     sockets no `unix:`.
     """
-    path = re.fullmatch(r"(?:unix[:@])?(/.+?):?", text)
-    host, given = split_port(text)
-    if path is None and not given and port is None:
+    unix_match = re.fullmatch(r"(?:unix[:@])?(/.+?):?", text)
+    host, port_text = split_port(text)
+    if unix_match is None and not port_text and port is None:
         return None
     try:
-        address = f"unix:{path[1]}" if path else str(Address(host, int(given or port or 0)))
-        found = HOST_PORT_OR_UNIX.read(address, Path())
+        if unix_match:
+            address_text = f"unix:{unix_match[1]}"
+        else:
+            address_text = str(Address(host, int(port_text or port or 0)))
+        address = HOST_PORT_OR_UNIX.read(address_text, Path())
     except ValueError:
         return None
-    return found if isinstance(found, Address) else None
+    return address if isinstance(address, Address) else None
 
 
-def note_hidden_socket(notes: Notes, place: SourceLine, address: Address) -> None:
+def note_hidden_socket(notes: Notes, source_line: SourceLine, address: Address) -> None:
     """Add a note if a node started by `docs/meshlb.service` cannot see this Unix socket."""
     if isinstance(address, UnixAddress) and _HIDDEN.match(address.path):
-        instead = (
+        advice = (
             "a node that runs as a service cannot see this folder: have the application listen "
             "in /run"
         )
-        notes.add(place, str(address), instead)
+        notes.add(source_line, str(address), advice)
 
 
 def address_fault(text: str) -> str:
-    """Return why `backend_address` found no address in `text`, and what happens to it."""
+    """Return the text of the note for an address that `backend_address` has rejected."""
     if re.match(r"unix[:@]|abnsz?@", text):
         return "expected an absolute path for the Unix socket; left out"
     return "expected a host and a port; left out"
@@ -61,12 +65,15 @@ def listener_addresses(text: str) -> list[Address]:
     match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", ports, re.ASCII)
     if match is None:
         return []
-    first = int(match[1])
-    last = int(match[2] or match[1])
-    if not first <= last < first + PORTS_MAX:
+    first_port = int(match[1])
+    last_port = int(match[2] or match[1])
+    if not first_port <= last_port < first_port + PORTS_MAX:
         return []
     host = _WILDCARDS.get(host, host)
     try:
-        return [ip_port().read(str(Address(host, port)), Path()) for port in range(first, last + 1)]
+        return [
+            ip_port().read(str(Address(host, port)), Path())
+            for port in range(first_port, last_port + 1)
+        ]
     except ValueError:
         return []

@@ -1,16 +1,23 @@
-"""Adapts PCRE patterns of health checks to RE2: `OK$` must still match `OK` plus a line feed.
+"""Adapts the PCRE patterns with which health checks test a response body to RE2.
 
-It is not in `routing.expressions`: a node up to 0.3.1 has its own version of that module loaded
-when it imports the readers late.
+In PCRE, `OK$` also matches `OK` followed by a line feed, but in RE2 it does not.
+
+This is not part of `routing.expressions`, because a running node of a release up to 0.3.1 already
+has its own version of that module loaded when it imports the readers late, from the files of this
+release.
 """
 
 import re
 from typing import Final
 
 _TOKEN: Final = re.compile(r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\w+:\]|\\.|[^\]\\])*\]?|\$")
+r"""Matches a `$`, and the parts in which a `$` is no anchor: quoted text, an escape and a character
+class. The anchor `\Z` is one of the escapes.
+"""
 _ENDS: Final = {r"\Z": r"\n?\z", "$": r"\n?$"}
+"""The RE2 replacement for each end anchor of PCRE."""
 
 
 def with_ends_of_pcre(text: str) -> str:
-    """Return an expression whose ends also match before a last line feed, as they do in PCRE."""
-    return _TOKEN.sub(lambda found: _ENDS.get(found[0], found[0]), text)
+    """Return the pattern `text` with end anchors that also match before a final line feed."""
+    return _TOKEN.sub(lambda token: _ENDS.get(token[0], token[0]), text)

@@ -1,7 +1,9 @@
-"""Closes the places whose access rules an import has lost (decision 89).
+"""Makes an import fail closed where it could not convert an access rule (see docs/adr/0089).
 
-A place keeps its converted routes, and gets one more line in front that refuses everybody. So the
-user opens it by removing that line. Readers name the places with `Draft.close`.
+Suppose a rule that protected `/admin` is lost. The converted routes for `/admin` stay in the new
+file, but get one more route in front of them that refuses everybody. So the user reopens the path
+by removing that line. Readers record such rules, and the requests that they affect, with
+`Draft.close`.
 """
 
 from collections.abc import Iterator
@@ -19,52 +21,85 @@ from meshlb.foreign_config.draft import (
 from meshlb.foreign_config.notes import CLOSED
 
 _NO_CONDITIONS: Final = ("unless", "also", "not_from")
-"""Options that may be empty. One of them keeps a refusal from making the next route an error."""
+"""Conditions of a route that may be empty lists, and then restrict nothing."""
 
 
 def close_places(draft: Draft, *, leave_open: bool = False) -> None:
-    """Close the places of all lost rules in a finished draft, and add their notes."""
-    refusals: dict[int, dict[str, Row]] = {id(each): {} for each in draft.listeners}
-    owners = {id(row): each for each in draft.listeners for row in each.all_routes}
+    """Refuse the requests that the lost access rules of a finished draft affect, and add notes.
+
+    With `leave_open`, these rules get only a note, unless the refusals are their permanent
+    replacement (see `LostRule.title`).
+    """
+    # For each listener, by its id: the refusing routes to add, by their conditions.
+    refusals: dict[int, dict[str, Row]] = {id(listener): {} for listener in draft.listeners}
+    listener_by_route = {
+        id(route): listener for listener in draft.listeners for route in listener.all_routes
+    }
     for rule in draft.lost:
-        places = [each for each in _places(rule, owners) if id(each.listener) in refusals]
-        if (leave_open and not rule.title) or not places:
-            draft.notes.add(rule.place, rule.what, rule.instead, exposes=bool(places))
+        # `Draft.finish` may have left out some of the rule's listeners.
+        affected = [
+            requests
+            for requests in _places(rule, listener_by_route)
+            if id(requests.listener) in refusals
+        ]
+        if (leave_open and not rule.title) or not affected:
+            draft.notes.add(rule.place, rule.what, rule.instead, exposes=bool(affected))
             continue
         draft.notes.add(
             rule.place, rule.what, rule.instead if rule.title else CLOSED + rule.instead
         )
-        for each in places:
-            if each.listener.protocol != "http":
-                each.listener.closed_by.append(rule.place)
+
+        for requests in affected:
+            if requests.listener.protocol != "http":
+                # Such a listener has no routes, so it is closed as a whole.
+                requests.listener.closed_by.append(rule.place)
                 continue
-            options = _refusal_of(valid_conditions(each.conditions))
+            options = _refusal_of(valid_conditions(requests.conditions))
+            # Rules with the same conditions share one refusal. A trailing slash makes a difference
+            # only in an exact path.
             key = repr(sorted({**options, "path": options.get("path", "").rstrip("/")}.items()))
             key += options.get("path", "") if options.get("exact") else ""
-            row = Row(rule.place, options, rule.title, position=each.position)
-            row = refusals[id(each.listener)].setdefault(key, row)
-            row.position = min(row.position, each.position)
+            row = Row(rule.place, options, rule.title, position=requests.position)
+            row = refusals[id(requests.listener)].setdefault(key, row)
+            row.position = min(row.position, requests.position)
             if not rule.title:
                 row.closed_by.append(rule.place)
+
     for listener in draft.listeners:
         if rows := refusals[id(listener)].values():
+            # The sort is stable, so a refusal ends up before the route that has the same position.
             listener.routes = sorted([*rows, *listener.routes], key=lambda row: row.position)
             listener.options["first_route_wins"] = True
 
 
-def _places(rule: LostRule, owners: dict[int, ListenerDraft]) -> Iterator[Requests]:
-    """Yield the places of a rule, except those that refuse everybody anyway."""
-    for place in rule.places():
-        if isinstance(place, Row):
-            if id(place) in owners and "refuse" not in place.options:
-                yield Requests(owners[id(place)], valid_conditions(place.options), place.position)
+def _places(rule: LostRule, listener_by_route: dict[int, ListenerDraft]) -> Iterator[Requests]:
+    """Yield the requests to which a rule applied, except those that are refused anyway.
+
+    `listener_by_route` has the listener for the id of each route that is still in the draft.
+    """
+    for affected in rule.places():
+        if isinstance(affected, Row):
+            if id(affected) in listener_by_route and "refuse" not in affected.options:
+                yield Requests(
+                    listener_by_route[id(affected)],
+                    valid_conditions(affected.options),
+                    affected.position,
+                )
             continue
-        found = Requests(place, {}) if isinstance(place, ListenerDraft) else place
-        later = (row for row in found.listener.routes if row.position >= found.position)
-        if found.listener.has_target or any("refuse" not in row.options for row in later):
-            yield found
+        requests = Requests(affected, {}) if isinstance(affected, ListenerDraft) else affected
+        later_routes = (
+            row for row in requests.listener.routes if row.position >= requests.position
+        )
+        if requests.listener.has_target or any("refuse" not in row.options for row in later_routes):
+            yield requests
 
 
 def _refusal_of(conditions: Options) -> Options:
-    spare = next((key for key in _NO_CONDITIONS if key not in conditions), "not_from")
-    return {**conditions, spare: conditions.get(spare, []) * 2, "refuse": 403}
+    """Return the options of a route that answers 403 to the requests that meet `conditions`.
+
+    A configuration is invalid if a route has the same conditions as an earlier one, because it
+    would never be used. So the refusal gets a dummy condition: an empty list, or, if no option is
+    free for that, the networks of `not_from` listed twice.
+    """
+    dummy_key = next((key for key in _NO_CONDITIONS if key not in conditions), "not_from")
+    return {**conditions, dummy_key: conditions.get(dummy_key, []) * 2, "refuse": 403}

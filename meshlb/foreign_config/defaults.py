@@ -1,7 +1,7 @@
-"""Says what the old proxy did by default and meshlb does differently.
+"""Holds the advice on defaults of other proxies that meshlb does not share.
 
-No line of the old file shows these differences, but applications rely on them. Readers report one
-only where the file leaves the default in force.
+No line of the imported file shows these differences, but applications rely on them. A reader
+reports a difference only where the file leaves the old default in force.
 """
 
 from typing import Final
@@ -34,7 +34,7 @@ OF_NGINX: Final = {
     "proxy_connect_timeout 60s": "backends have 5 s to accept: see `connect_timeout`",
     "access_log on": LOGS,
 }
-"""The advice for each default of a location with `proxy_pass`."""
+"""The advice for each default of an nginx `location` with `proxy_pass`."""
 
 OF_INGRESS_NGINX: Final = {
     "proxy-body-size 1m": OF_NGINX["client_max_body_size 1m"],
@@ -49,14 +49,14 @@ OF_HAPROXY_FRONTENDS: Final = {
     "timeout http-request": "clients have 10 s to send request headers: see `timeouts.head`",
     "option abortonclose": HALF_CLOSE,
 }
-"""The advice for each line that an HTTP frontend lacks."""
+"""The advice for an HTTP frontend of HAProxy that lacks one of these lines."""
 
 OF_HAPROXY_BACKENDS: Final = {
     "timeout connect": "backends have 5 s to accept: see `connect_timeout`",
     "timeout server": "backends have a minute to respond: see `response_timeout`",
     "option redispatch": "a session moves if its backend does not accept connections",
 }
-"""The advice for each line that a backend lacks."""
+"""The advice for a backend of HAProxy that lacks one of these lines."""
 
 NOT_CHECKED: Final = "meshlb probes every backend, by opening a connection: see `health`"
 NO_ALPN: Final = "HAProxy 2.8 and later offered HTTP/2: set `http2 = true`"
@@ -66,3 +66,4 @@ DOT_SEGMENT: Final = r"/\.\.(?:/|$)"
 """Matches a path that has the segment `..`."""
 
 NO_DOT_SEGMENTS: Final = {"paths may have `..`": "a route refuses them, as they bypass a rule"}
+"""The difference to report if the import adds a route that refuses paths with `DOT_SEGMENT`."""

@@ -1,15 +1,13 @@
 """The meshlb configuration that an import is building: its listeners, routes and pools.
 
-Each reader fills a `Draft` with dicts of meshlb's options, such as `{"connect_timeout": 5.0}`.
-Durations are in seconds, and are clamped to their range when the file is written. `Draft.finish`
-then repairs what would be invalid: a route to an empty pool answers 503, for example, and a
-listener without its certificate is commented out.
+A reader converts the file of one other proxy, such as HAProxy. It fills a `Draft` with dicts of
+meshlb's options, such as `{"connect_timeout": 5.0}`. Durations are in seconds, and are clamped to
+their range when the file is written. `Draft.finish` then repairs what would be invalid: a route to
+an empty pool answers 503, for example, and a listener without its certificate is commented out.
 
-A *reader* converts the file of one other proxy, such as HAProxy. Whatever it cannot convert is
-*lost*, and gets a *note* for the user, in which `instead` is the advice. A lost access rule must
-fail closed: it is recorded as a `LostRule`, and `closing` later *closes* its `Places` by refusing
-everybody there, unless the user opts out. A `place` of the type `SourceLine`, in contrast, is a
-line of the old file.
+Whatever a reader cannot convert gets a note with advice for the user. An access rule that cannot be
+converted must also fail closed: it is recorded as a `LostRule`, and the module `closing` later
+refuses all requests to which it applied, unless the user opts out.
 """
 
 import functools
@@ -38,16 +36,17 @@ from meshlb.model import WEIGHT_MAX, Address
 from meshlb.records import dataclass
 
 Options = dict[str, Any]
+"""A table of the new file: options with the names that they have in meshlb's schema."""
 
 IDLE_S: Final = 60.0
 TUNNEL_IDLE_S: Final = 3_600.0
-"""How long listeners wait by default for a silent connection, and for a silent tunnel."""
+"""The default idle time-outs of a listener, for a connection and for a tunnel."""
 
 HASHED_TTL_S: Final = 86_400.0
 """The `ttl` of a sticky rule that replaces the old proxy's hash, which never expired."""
 
 KEY_FORM: Final = ("shared", "ignore_case")
-"""The options in which rules with the same pins must agree."""
+"""The options in which sticky rules must agree if they share their pins (stick-table entries)."""
 
 NO_BACKEND: Final = ROUTE_LOST + "has no backend; clients get 503"
 _IS_EMPTY: Final = ROUTE_LOST + "has no backend; left out"
@@ -71,29 +70,32 @@ PATTERN_REFUSED: Final = (
 )
 
 MISSES_CAPITALS: Final = "paths are case-sensitive: add a route for each spelling"
+"""The advice for a rule that ignored the case of paths, where the route does not."""
 TAKES_CAPITALS: Final = (
     "patterns in routes ignore case, so they also match paths such as %s: have the application "
     "refuse these"
 )
+"""The advice for the opposite case; `%s` stands for a path that only the route matches."""
 
 _TYPED: Final = ("host", "path", "strip_prefix", "redirect")
-"""Options of a route whose values are free text in the old file."""
+"""The options of a route whose values are free text from the old file, and so may be invalid."""
 
 IDLE_S_MAX: Final = 600.0
-"""The longest idle time of a connection that is not a tunnel."""
+"""The longest idle time-out that an import gives a connection that is not a tunnel."""
 
 
 @dataclass(slots=True)
 class Row:
-    """A backend, a route or a certificate: an inline table of the new file.
+    """A backend, a route or a certificate, which the new file has as one inline table of a list.
 
     Attributes:
         place: the line of the old file that it comes from.
         options: its options, with the names of the schema.
         title: a comment, written above the first of consecutive rows that share it.
         is_open: whether the row is a route that lets clients in; set when the draft is finished.
-        position: a route's index among those that the reader has added; also set then.
-        closed_by: the lost access rules, if the row is a refusal that stands in for them.
+        position: a route's index in the order in which the reader has added the routes; also set
+            when the draft is finished.
+        closed_by: if the row is a refusal that stands in for lost access rules, their lines.
     """
 
     place: SourceLine
@@ -106,7 +108,13 @@ class Row:
 
 @dataclass(slots=True)
 class PoolDraft:
-    """A pool; `title` is the comment above it, and `tables` are the stick tables that it uses."""
+    """A pool of the new file.
+
+    Attributes:
+        place: the line of the old file that it comes from.
+        title: the comment above the pool, by which notes also refer to it.
+        tables: the names of the HAProxy stick tables that the pool uses.
+    """
 
     place: SourceLine
     name: str
@@ -117,52 +125,61 @@ class PoolDraft:
 
     @property
     def is_served(self) -> bool:
-        """Whether the pool has backends, or discovers them by a name."""
+        """Whether the pool has backends, or discovers them at run time."""
         return bool(self.backends) or "discover" in self.options
 
     def stick(self, rules: Sequence[Options]) -> None:
-        """Recognise clients by `rules`, in the order in which the old proxy tried them.
+        """Set the pool's sticky rules, given in the order in which the old proxy tried them.
 
-        Duplicate rules are dropped. Rules that read the same value share their pins, so they get
-        the same `KEY_FORM` options, and those with a `regex` go first. Rules after `source-ip` are
-        dropped, because every client has an address.
+        Duplicate rules are dropped. Rules that read the same part of a request share their pins, so
+        they get the same `KEY_FORM` options, and those with a `regex` go first. Rules after
+        `source-ip` are dropped, because every client has an address.
         """
-        sources: dict[object, list[Options]] = {}
+        rules_by_source: dict[object, list[Options]] = {}
         for rule in rules:
-            sources.setdefault(source_of(rule), []).append(rule)
+            rules_by_source.setdefault(source_of(rule), []).append(rule)
             if rule["by"] == "source-ip":
                 break
-        unlike: dict[object, Options] = {}
-        for source, alike in sources.items():
-            form = {option: True for rule in alike for option in rule.keys() & KEY_FORM}
-            for rule in sorted(alike, key=lambda each: "regex" not in each):
-                unlike.setdefault((source, rule.get("regex")), rule | form)
-        if unlike:
-            self.options["sticky"] = [*unlike.values()]
+
+        distinct_rules: dict[object, Options] = {}
+        for source, source_rules in rules_by_source.items():
+            key_format = {
+                option: True for rule in source_rules for option in rule.keys() & KEY_FORM
+            }
+            for rule in sorted(source_rules, key=lambda rule: "regex" not in rule):
+                distinct_rules.setdefault((source, rule.get("regex")), rule | key_format)
+        if distinct_rules:
+            self.options["sticky"] = [*distinct_rules.values()]
 
     def add_backend(self, place: SourceLine, address: Address, **options: Any) -> None:
-        """Add a backend, named by `options` or else after its host."""
-        taken = {row.options["name"] for row in self.backends}
+        """Add a backend with a unique name: the `name` in `options`, or else its host."""
+        used_names = {row.options["name"] for row in self.backends}
         name = options.pop("name", "") or address.host
-        if label(name) in taken and label(name) == label(address.host):
+        # Several backends on one host are told apart by their port.
+        if label(name) in used_names and label(name) == label(address.host):
             name = f"{name}-{address.port}"
         self.backends.append(
-            Row(place, {"name": unique(name, taken), "address": str(address), **options})
+            Row(place, {"name": unique(name, used_names), "address": str(address), **options})
         )
 
 
 @dataclass(slots=True)
 class ListenerDraft:
-    """A listener; `title` is the comment above it.
+    """A listener of the new file.
 
     Attributes:
-        routes: includes those for any host and path, which become the listener's own `pool`.
-        certificates: rows with `cert` and `key`, the default one first; a title says how to obtain
-            a missing one.
-        main: the route that became the listener's own `pool`.
-        waits_for: what is missing, if the listener has to be written as a comment; otherwise empty.
-        is_open: whether any of it lets clients in; set when the draft is finished.
-        closed_by: the lost access rules for which a listener without routes refuses everybody.
+        place: the line of the old file that it comes from.
+        title: the comment above the listener, by which notes also refer to it.
+        routes: its routes. A plain route for any host and path is among them until the draft is
+            finished, and then becomes the listener's own `pool` option.
+        certificates: rows with `cert` and `key`, the default one first. A row's title says how to
+            obtain the certificate if it is missing.
+        main: the route that became the listener's own `pool` option.
+        waits_for: what is missing, such as "its certificate", if the listener has to be commented
+            out; otherwise empty.
+        is_open: whether it lets any client in; set when the draft is finished.
+        closed_by: the lines of the lost access rules for which a listener other than an HTTP one
+            refuses everybody.
     """
 
     place: SourceLine
@@ -180,43 +197,48 @@ class ListenerDraft:
 
     @property
     def protocol(self) -> str:
-        """`http`, `tcp`, `udp` or `forward`."""
+        """The listener's protocol: `http`, `tcp`, `udp` or `forward`."""
         return str(self.options.get("protocol", "http"))
 
     @property
     def all_routes(self) -> list[Row]:
-        """The routes, including `main`."""
+        """The routes, including the one that became the listener's own `pool`."""
         return [*self.routes, *([self.main] if self.main else [])]
 
     @property
     def has_target(self) -> bool:
-        """Whether the listener passes clients on without a route."""
+        """Whether the listener's own options say where clients go, so that it needs no route."""
         return bool(self.options.keys() & {"access", "pool", "split", "sni"})
 
     def wait_for_client(self, seconds: float, *, only_tunnels: bool = False) -> None:
-        """Allow connections and tunnels to be idle this long, but never less than by default.
+        """Raise the idle time-outs of connections and tunnels to `seconds`, if they are shorter.
 
-        Old configurations often have hours here for the sake of WebSockets. Tunnels get them; an
-        idle connection is closed after `IDLE_S_MAX` at the latest.
+        Old configurations often have hours here for the sake of WebSockets. Tunnels get that much;
+        an idle connection is closed after `IDLE_S_MAX` at the latest.
         """
         timeouts = self.options.setdefault("timeouts", {})
         if not only_tunnels:
             timeouts["idle"] = min(max(seconds, timeouts.get("idle", IDLE_S)), IDLE_S_MAX)
         timeouts["tunnel_idle"] = max(seconds, timeouts.get("tunnel_idle", TUNNEL_IDLE_S))
 
-    def add_certificate(self, place: SourceLine, cert: str, key: str, advice: str = "") -> None:
-        """Serve this certificate, once even if several servers of the listener name it.
+    def add_certificate(
+        self, source_line: SourceLine, cert: str, key: str, advice: str = ""
+    ) -> None:
+        """Add a certificate, but only once, even if several virtual servers name it.
 
-        `advice` says how to obtain it if it is missing.
+        `advice` says how to obtain the certificate if it is missing.
         """
         if (cert, key) not in self._shown:
             self._shown.add((cert, key))
-            self.certificates.append(Row(place, {"cert": cert, "key": key}, advice))
+            self.certificates.append(Row(source_line, {"cert": cert, "key": key}, advice))
 
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """The requests that meet the `conditions` of a route, and match no route before `position`."""
+    """A set of a listener's requests, described as a route would describe them.
+
+    They meet `conditions`, and match none of the routes before the index `position`.
+    """
 
     listener: ListenerDraft
     conditions: Options
@@ -224,17 +246,24 @@ class Requests:
 
 
 Places = Callable[[], Iterable[Row | ListenerDraft | Requests]]
-"""A function that returns where a rule applied, once the draft is finished."""
+"""A function that returns the routes, listeners or requests to which an access rule applied. It is
+called once the draft is finished.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class LostRule:
-    """An option that may have refused clients, and was not converted exactly; see `Notes.add`.
+    """An option of the old file that may have refused clients, and was not converted exactly.
 
-    `is_doubt` marks an option that is merely unknown, or is converted except for unusual spellings.
-    A running Ingress controller refuses nobody for such an option.
-
-    A rule with a `title` is replaced by its refusals for good, so they become ordinary routes.
+    Attributes:
+        place: its position in the old file.
+        what: the option as it is written there, for the note.
+        instead: what the user should do, for the note.
+        places: returns the routes, listeners or requests to which it applied.
+        is_doubt: the option is merely unknown, or is converted except for unusual spellings. A
+            running Ingress controller refuses nobody for such an option.
+        title: if not empty, the refusals replace the rule permanently. They are then written as
+            ordinary routes with this comment, and not marked for the user to remove.
     """
 
     place: SourceLine
@@ -250,14 +279,17 @@ class Draft:
     """The whole new configuration, and the notes on what it lacks.
 
     Attributes:
-        has_files: whether other files can be written into the folder of the new one.
+        has_files: whether further files, such as a list of users, can be written into the folder
+            of the new file.
         files: the names and texts of these files.
-        addresses: floating addresses, which belong in `[cluster]`.
+        addresses: the floating (virtual) IP addresses for `[cluster]`, as an ordered set.
         members: the addresses of the machines that share them, for `join`, if they are known.
         defaults: the advice for each default of the old proxy that meshlb does not share.
-        mapped: the IPv4 addresses whose clients the old proxy accepts on an IPv6 socket.
-        is_part: whether this is an Ingress snippet, whose options must stay on their routes.
-        lost: the access rules whose places `closing` will close.
+        mapped: the IPv4 listener addresses whose clients the old proxy accepts on an IPv6 socket,
+            and so sees as `::ffff:a.b.c.d`.
+        is_part: whether this is an nginx snippet of an Ingress rather than a whole file. The
+            options of a snippet must stay on their routes.
+        lost: the access rules that could not be converted, for which `closing` will add refusals.
     """
 
     has_files: bool = False
@@ -272,9 +304,9 @@ class Draft:
     is_part: bool = False
     lost: list[LostRule] = field(default_factory=list)
 
-    def close(self, line: SourceText, instead: str, places: Places) -> None:
-        """Have `places` closed, because `line` may have refused clients there and is lost."""
-        self.lost.append(LostRule(line.place, line.text, instead, places))
+    def close(self, line: SourceText, advice: str, get_affected: Places) -> None:
+        """Record `line` as a lost access rule, so that the affected requests will be refused."""
+        self.lost.append(LostRule(line.place, line.text, advice, get_affected))
 
     def add_listener(
         self, place: SourceLine, name: str, bind: Address, title: str, **options: Any
@@ -284,16 +316,16 @@ class Draft:
         self.listeners.append(ListenerDraft(place, name, bind, title, options))
         return self.listeners[-1]
 
-    def add_pool(self, place: SourceLine, name: str, title: str) -> PoolDraft:
+    def add_pool(self, source_line: SourceLine, name: str, title: str) -> PoolDraft:
         """Add a pool; its name is made valid, unique, and usable in TOML without quotes."""
         name = unique(name.replace(".", "-"), self.pools)
-        self.pools[name] = PoolDraft(place, name, title)
+        self.pools[name] = PoolDraft(source_line, name, title)
         return self.pools[name]
 
     def finish(self, directory: Path) -> None:
-        """Leave out everything that would be invalid in a file in `directory`.
+        """Repair or leave out everything that would be invalid, and add a note for each omission.
 
-        Each omission becomes a note.
+        `directory` is the folder of the new file, from which relative paths of certificates start.
         """
         for pool in self.pools.values():
             self._finish_sticky(pool)
@@ -303,12 +335,13 @@ class Draft:
         if not self.is_part:
             self._share_buffers("buffer_requests")
             self._share_buffers("buffer_responses")
-        bound: dict[int, list[ListenerDraft]] = {}
+
+        listeners_by_port: dict[int, list[ListenerDraft]] = {}
         for listener in self.listeners:
-            at_port = bound.setdefault(listener.bind.port, [])
+            same_port = listeners_by_port.setdefault(listener.bind.port, [])
             self._finish_pools(listener)
             self._finish_routes(listener)
-            if not listener.routes[1:]:
+            if not listener.routes[1:]:  # With fewer than two routes, the order does not matter.
                 listener.options.pop("first_route_wins", None)
             self._finish_certificates(listener, directory)
             if not (listener.routes or listener.has_target):
@@ -319,7 +352,9 @@ class Draft:
                     listener.title,
                     ROUTE_LOST + "has nothing left to answer requests with; left out",
                 )
-            elif other := next((each for each in at_port if _collide(each, listener)), None):
+            elif other := next(
+                (earlier for earlier in same_port if _collide(earlier, listener)), None
+            ):
                 self.notes.add(
                     listener.place,
                     f"{listener.title}, at {listener.bind}",
@@ -327,160 +362,199 @@ class Draft:
                     "change one of them",
                 )
             else:
-                at_port.append(listener)
-        kept = {id(each) for at_port in bound.values() for each in at_port}
-        self.listeners = [each for each in self.listeners if id(each) in kept]
+                same_port.append(listener)
+        usable_ids = {
+            id(listener) for same_port in listeners_by_port.values() for listener in same_port
+        }
+        self.listeners = [listener for listener in self.listeners if id(listener) in usable_ids]
         self._finish_protocols()
         self._probe_datagrams()
         self._mark_open_routes()
 
     def _share_buffers(self, option: str) -> None:
-        """Move a buffering option from routes to their pools; routes without it get `false`."""
+        """Move a buffering option from the routes that set it to their pools.
+
+        A route to such a pool that did not set the option gets an explicit `false`.
+        """
+        # For each route that leads to pools: the route, the pools' names, and whether it buffers.
         routes = [
-            (row, pools, bool(row.options.get(option)))
+            (route, pool_names, bool(route.options.get(option)))
             for listener in self.listeners
             if listener.protocol == "http"
-            for row in listener.routes
-            if (pools := {row.options.get("pool"), *row.options.get("split", ())} - {None})
+            for route in listener.routes
+            if (pool_names := {route.options.get("pool"), *route.options.get("split", ())} - {None})
         ]
-        buffering = {name for _, pools, is_on in routes if is_on for name in pools}
-        for name in self.pools.keys() & buffering:
+        buffering_pools = {
+            name for _, pool_names, buffers in routes if buffers for name in pool_names
+        }
+        for name in self.pools.keys() & buffering_pools:
             self.pools[name].options[option] = True
-        for row, pools, is_on in routes:
-            row.options = {key: value for key, value in row.options.items() if key != option}
-            if not is_on and pools & buffering:
-                row.options[option] = False
+        for route, pool_names, buffers in routes:
+            route.options = {key: value for key, value in route.options.items() if key != option}
+            if not buffers and pool_names & buffering_pools:
+                route.options[option] = False
 
     def _mark_open_routes(self) -> None:
-        """Mark the routes and the listeners that let clients in, for the notes."""
+        """Mark the routes and listeners that let clients in; `OPEN NOW` notes depend on that."""
         for listener in self.listeners:
-            if not listener.waits_for:
-                rows = listener.all_routes
-                for row in rows:
-                    row.is_open = bool(row.options.keys() & TARGETS)
-                listener.is_open = listener.has_target or any(row.is_open for row in rows)
+            if not listener.waits_for:  # Otherwise it is commented out.
+                routes = listener.all_routes
+                for route in routes:
+                    route.is_open = bool(route.options.keys() & TARGETS)
+                listener.is_open = listener.has_target or any(route.is_open for route in routes)
         self.notes.is_open = any(listener.is_open for listener in self.listeners)
 
     def _finish_sticky(self, pool: PoolDraft) -> None:
         """Leave out sticky rules whose name is not valid for a cookie, header or parameter."""
         rules = pool.options.get("sticky", [])
-        good = [
+        # A rule without a name, such as `source-ip`, passes this test by the dummy name "x".
+        valid_rules = [
             rule for rule in rules if re.fullmatch(HEADER_NAME, rule.get("name", "x"), re.ASCII)
         ]
         for rule in rules:
-            if rule not in good:
+            if rule not in valid_rules:
                 self.notes.add(
                     pool.place,
                     str(rule["name"]),
                     f"{NOT_STICKY}is not a valid name of a cookie or header; left out",
                 )
-        whole = {source_of(rule) for rule in good[:-1] if "regex" not in rule}
-        if whole & {("url-path", ""), ("header", "host")}:
-            instead = "every request has a path and a host, so later rules are never used"
-            self.notes.add(pool.place, pool.title, NOT_STICKY + instead)
-        if good:
-            pool.options["sticky"] = good
+
+        # A rule that uses the whole path or host as its key hides the rules after it.
+        earlier_sources = {source_of(rule) for rule in valid_rules[:-1] if "regex" not in rule}
+        if earlier_sources & {("url-path", ""), ("header", "host")}:
+            advice = "every request has a path and a host, so later rules are never used"
+            self.notes.add(pool.place, pool.title, NOT_STICKY + advice)
+
+        if valid_rules:
+            pool.options["sticky"] = valid_rules
         elif rules:
             del pool.options["sticky"]
 
     def _finish_weights(self, pool: PoolDraft) -> None:
         """Scale the weights of a pool down if one of them is too high."""
-        weights = [row.options.get("weight", 1) for row in pool.backends]
+        weights = [backend.options.get("weight", 1) for backend in pool.backends]
         if max(weights, default=0) <= WEIGHT_MAX:
             return
-        unit = max(math.gcd(*weights), math.ceil(max(weights) / WEIGHT_MAX))
-        for row, weight in zip(pool.backends, weights, strict=True):
-            row.options["weight"] = math.ceil(weight / unit)
-        has_hash = "hash" in pool.options.get("old_proxy", ())
-        if has_hash or any(weight % unit for weight in weights):
-            instead = f"weights end at {WEIGHT_MAX:,}, so all are divided by {unit}, and rounded up"
-            if has_hash:
-                instead += "; clients may get another backend than at the old proxy"
-            self.notes.add(pool.place, pool.title, instead)
+        # Dividing by the greatest common divisor keeps the ratios exact, if that is enough.
+        divisor = max(math.gcd(*weights), math.ceil(max(weights) / WEIGHT_MAX))
+        for backend, weight in zip(pool.backends, weights, strict=True):
+            backend.options["weight"] = math.ceil(weight / divisor)
+        repeats_old_hash = "hash" in pool.options.get("old_proxy", ())
+        if repeats_old_hash or any(weight % divisor for weight in weights):
+            advice = (
+                f"weights end at {WEIGHT_MAX:,}, so all are divided by {divisor}, and rounded up"
+            )
+            if repeats_old_hash:
+                advice += "; clients may get another backend than at the old proxy"
+            self.notes.add(pool.place, pool.title, advice)
 
     def _finish_old_hash(self, pool: PoolDraft) -> None:
         """Set `mapped_ipv4` if the old proxy hashed IPv4 clients as `::ffff:a.b.c.d`."""
-        if "hash" not in (old := pool.options.get("old_proxy", {})) or old.get("hash_of") == "key":
-            return
+        old_proxy = pool.options.get("old_proxy", {})
+        if "hash" not in old_proxy or old_proxy.get("hash_of") == "key":
+            return  # The old proxy did not hash client addresses.
+
         # For each IPv4 listener that uses the pool: whether its clients had mapped addresses.
-        forms = {
-            each.bind in self.mapped
-            and not each.options.keys() & {"proxy_protocol", "trusted_proxies"}
-            for each in self.listeners
-            if ":" not in each.bind.host
+        is_mapped_values = {
+            listener.bind in self.mapped
+            and not listener.options.keys() & {"proxy_protocol", "trusted_proxies"}
+            for listener in self.listeners
+            if ":" not in listener.bind.host
             and pool.name
-            in (each.options.get("pool"), *(r.options.get("pool") for r in each.routes))
+            in (
+                listener.options.get("pool"),
+                *(route.options.get("pool") for route in listener.routes),
+            )
         }
-        old["mapped_ipv4"] = forms == {True}
-        if old["mapped_ipv4"] and old["hash"] == "nginx":
+        old_proxy["mapped_ipv4"] = is_mapped_values == {True}
+        if old_proxy["mapped_ipv4"] and old_proxy["hash"] == "nginx":
             for rule in pool.options.get("sticky", ()):
                 rule.pop("ipv4_prefix", None)  # `ip_hash` takes all bytes of a mapped address.
-        if len(forms) > 1:
-            instead = (
+        if len(is_mapped_values) > 1:  # The listeners differ, but the pool has only one setting.
+            advice = (
                 "IPv4 clients of IPv6 sockets get another backend; see `mapped_ipv4` of `old_proxy`"
             )
-            self.notes.add(pool.place, pool.title, instead)
+            self.notes.add(pool.place, pool.title, advice)
 
     def _finish_pools(self, listener: ListenerDraft) -> None:
-        """Leave out references to pools that do not exist, except in routes."""
+        """Remove the listener's own references to pools that have no backend, and so were left out.
+
+        The pools of its routes are handled by `_close_without_backend`.
+        """
         options = listener.options
         if "pool" in options and options["pool"] not in self.pools:
             self.notes.add(listener.place, f"pool {options.pop('pool')}", _IS_EMPTY)
         if not self.pools.keys() >= set(options.get("split", ())):
             self.notes.add(listener.place, f"pool {' or '.join(options.pop('split'))}", _IS_EMPTY)
         if "sni" in options:
-            for row in options["sni"]:
-                if row["pool"] not in self.pools:
-                    self.notes.add(listener.place, f"pool {row['pool']}", _IS_EMPTY)
-            options["sni"] = [row for row in options["sni"] if row["pool"] in self.pools]
+            for sni_rule in options["sni"]:
+                if sni_rule["pool"] not in self.pools:
+                    self.notes.add(listener.place, f"pool {sni_rule['pool']}", _IS_EMPTY)
+            options["sni"] = [
+                sni_rule for sni_rule in options["sni"] if sni_rule["pool"] in self.pools
+            ]
             if not options["sni"]:
                 del options["sni"]
             elif "pool" not in options:
                 options["pool"] = options["sni"][0]["pool"]
-                instead = (
+                advice = (
                     f"go to the pool {options['pool']}, because a listener needs a default pool"
                 )
-                self.notes.add(listener.place, "clients that ask for another server name", instead)
+                self.notes.add(listener.place, "clients that ask for another server name", advice)
 
     def _finish_routes(self, listener: ListenerDraft) -> None:
         """Drop invalid and duplicate routes, and move what the rest share to the listener."""
-        kept: dict[tuple[object, ...], Row] = {}
-        without_backend = 0
+        routes_by_conditions: dict[tuple[object, ...], Row] = {}
+        has_route_without_backend = False
         for position, route in enumerate(listener.routes):
             options = route.options
             route.position = position
-            faulty = next((key for key in _TYPED if not _is_valid_if_set(options, key)), None)
-            if faulty is not None:
-                self._note_invalid(listener, route, faulty)
+            invalid_key = next((key for key in _TYPED if not _is_valid_if_set(options, key)), None)
+            if invalid_key is not None:
+                self._note_invalid(listener, route, invalid_key)
                 continue
-            without_backend += self._close_without_backend(route)
-            options = route.options
+            if self._close_without_backend(route):
+                has_route_without_backend = True
+            options = route.options  # That call may have replaced them.
             if options.get("path") == "/" and not options.get("exact"):
-                del options["path"]
+                del options["path"]  # This prefix matches every path.
+
+            # Normalise the conditions as the check of a configuration does, which rejects a second
+            # route for the same requests.
             path = str(options.get("path", ""))
             is_exact = bool(options.get("exact"))
             host = str(options.get("host", "")).lower()
-            is_whole = is_exact or is_pattern(path)
-            conditions = [repr(options.get(key)) for key in FURTHER_CONDITIONS]
-            place = (host, path if is_whole else path.rstrip("/"), is_exact, *conditions)
-            if place not in kept:
-                kept[place] = route
-            elif kept[place].options != options:
-                first = kept[place].place.line
-                shown = f"{host or 'any host'}{path}"
+            trailing_slash_matters = is_exact or is_pattern(path)
+            further = [repr(options.get(key)) for key in FURTHER_CONDITIONS]
+            conditions = (
+                host,
+                path if trailing_slash_matters else path.rstrip("/"),
+                is_exact,
+                *further,
+            )
+            if conditions not in routes_by_conditions:
+                routes_by_conditions[conditions] = route
+            elif routes_by_conditions[conditions].options != options:
+                first_line = routes_by_conditions[conditions].place.line
+                host_and_path = f"{host or 'any host'}{path}"
                 self.notes.add(
                     route.place,
-                    shown,
+                    host_and_path,
                     ROUTE_LOST
-                    + f"line {first} already has a route for the same requests; left out",
+                    + f"line {first_line} already has a route for the same requests; left out",
                 )
-        listener.routes = list(kept.values())
+        listener.routes = list(routes_by_conditions.values())
         if self.is_part:
-            return
-        if without_backend and all("refuse" in route.options for route in listener.routes):
+            return  # The options of a snippet must stay on their routes.
+
+        # If only refusals remain, clear them; `finish` drops a listener that has nothing to serve.
+        if has_route_without_backend and all(
+            "refuse" in route.options for route in listener.routes
+        ):
             listener.routes.clear()
         _share_headers(listener)
         _share_pages(listener)
+        # A route that has only a pool matches every request, so it becomes the listener's `pool`.
         for route in listener.routes:
             if set(route.options) == {"pool"}:
                 listener.options["pool"] = route.options["pool"]
@@ -488,70 +562,76 @@ class Draft:
                 listener.main = route
                 break
         self._note_limits(listener)
-        if listener.protocol != "http":
+        if listener.protocol != "http":  # Only HTTP listeners have routes and these options.
             listener.routes.clear()
             for option in ("headers", "error_pages"):
                 listener.options.pop(option, None)
 
-    def _note_invalid(self, listener: ListenerDraft, route: Row, faulty: str) -> None:
-        """Note a route that is left out. If it kept clients out, later routes must not get them."""
+    def _note_invalid(self, listener: ListenerDraft, route: Row, invalid_key: str) -> None:
+        """Add a note on a route that is left out because its option `invalid_key` is invalid.
+
+        If the route kept clients out, it is a lost access rule: later routes must not let them in.
+        """
         options = route.options
-        what = str(options[faulty])
-        instead = f"is not a valid `{faulty}` of a route; left out"
+        invalid_value = str(options[invalid_key])
+        advice = f"is not a valid `{invalid_key}` of a route; left out"
         if options.keys().isdisjoint(("refuse", "users_file", "auth", "require_certificate")):
-            self.notes.add(route.place, what, ROUTE_LOST + instead)
+            self.notes.add(route.place, invalid_value, ROUTE_LOST + advice)
             return
-        place = Requests(listener, valid_conditions(options), route.position)
-        self.lost.append(LostRule(route.place, what, instead, lambda: [place]))
+        affected = Requests(listener, valid_conditions(options), route.position)
+        self.lost.append(LostRule(route.place, invalid_value, advice, lambda: [affected]))
 
     def _close_without_backend(self, route: Row) -> bool:
         """Make a route answer 503, and return True, if its pool or login service has no backend."""
         options = route.options
         if "pool" in options and options["pool"] not in self.pools:
-            shown = f"{options.get('host', '')}{options.get('path', '')}"
-            self.notes.add(route.place, shown or "all requests", NO_BACKEND)
+            host_and_path = f"{options.get('host', '')}{options.get('path', '')}"
+            self.notes.add(route.place, host_and_path or "all requests", NO_BACKEND)
         elif "auth" in options and options["auth"]["pool"] not in self.pools:
             self.notes.add(route.place, f"the login by {options['auth']['pool']}", NO_LOGIN)
         else:
             return False
-        placed = {key: options[key] for key in CONDITIONS if key in options}
-        route.options = {**placed, **refusal(503)}
+        conditions = {key: options[key] for key in CONDITIONS if key in options}
+        route.options = {**conditions, **refusal(503)}
         return True
 
     def _note_limits(self, listener: ListenerDraft) -> None:
-        """Add a note if several routes have the same limit, because each counts separately."""
-        places: dict[str, set[str]] = {}
-        for row in listener.routes:
-            if "limit" in row.options and "group" not in row.options["limit"]:
+        """Add a note if several routes have the same rate limit, because each counts separately."""
+        matches_by_limit: dict[str, set[str]] = {}
+        for route in listener.routes:
+            # Routes whose limits have the same `group` count their requests together.
+            if "limit" in route.options and "group" not in route.options["limit"]:
                 keys = ("host", "host_regex", "path", "path_regex", "exact", "method")
-                place = repr([row.options.get(key) for key in keys])
-                places.setdefault(repr(row.options["limit"]), set()).add(place)
-        most = max(map(len, places.values()), default=0)
-        if most > 1:
-            instead = (
-                f"{most} routes have this limit, and each counts its own requests: lower it if "
-                "that allows too many"
+                match = repr([route.options.get(key) for key in keys])
+                matches_by_limit.setdefault(repr(route.options["limit"]), set()).add(match)
+        route_count = max(map(len, matches_by_limit.values()), default=0)
+        if route_count > 1:
+            advice = (
+                f"{route_count} routes have this limit, and each counts its own requests: lower it "
+                "if that allows too many"
             )
-            self.notes.add(listener.place, f"a limit of {listener.title}", instead)
+            self.notes.add(listener.place, f"a limit of {listener.title}", advice)
 
     def _finish_certificates(self, listener: ListenerDraft, directory: Path) -> None:
-        """Use the certificates that can be read; if none can, write the listener as a comment."""
+        """Put the readable certificates into `tls`; if there are none, comment the listener out."""
         usable: list[Row] = []
         missing: list[Row] = []
         for row in listener.certificates:
-            fault = _fault_of_pair(row.options, directory)
-            (missing if fault else usable).append(row)
-            if fault:
-                instead = f"{fault}; {row.title or 'put it there'}, and import again"
-                self.notes.add(
-                    row.place, f"certificate {row.options['cert']}", ROUTE_LOST + instead
-                )
+            error = _fault_of_pair(row.options, directory)
+            if not error:
+                usable.append(row)
+            else:
+                missing.append(row)
+                advice = f"{error}; {row.title or 'put it there'}, and import again"
+                self.notes.add(row.place, f"certificate {row.options['cert']}", ROUTE_LOST + advice)
         if missing and not usable:
             listener.waits_for = "its certificate"
-            usable = missing
-        demands = listener.options.get("tls", {})
-        for each in (demands, *demands.get("hosts", ())):
-            self._check_client_files(listener, each, directory)
+            usable = missing  # The commented-out listener still names them.
+
+        # Client certificates may be required for the whole listener, or for single hosts.
+        listener_tls = listener.options.get("tls", {})
+        for tls_table in (listener_tls, *listener_tls.get("hosts", ())):
+            self._check_client_files(listener, tls_table, directory)
         if usable:
             tls = listener.options.setdefault("tls", {})
             tls.update(usable[0].options)
@@ -560,7 +640,7 @@ class Draft:
 
     def _check_client_files(self, listener: ListenerDraft, tls: Options, directory: Path) -> None:
         """Comment out the listener if its `client_ca` or `client_crl` cannot be read."""
-        for option, read, what in (
+        for option, read, description in (
             ("client_ca", read_certificates, "certificate authority"),
             ("client_crl", read_revocation_lists, "revocation list"),
         ):
@@ -568,112 +648,133 @@ class Draft:
                 if option in tls:
                     read(directory / tls[option])
             except ValueError as error:
-                listener.waits_for = f"the {what} of its clients"
-                fault = str(error).removeprefix(f"{directory / tls[option]}: ")
-                instead = ROUTE_LOST + f"{fault}; put it there, and import again"
-                self.notes.add(listener.place, f"{what} of clients {tls[option]}", instead)
+                listener.waits_for = f"the {description} of its clients"
+                reason = str(error).removeprefix(f"{directory / tls[option]}: ")
+                advice = ROUTE_LOST + f"{reason}; put it there, and import again"
+                self.notes.add(listener.place, f"{description} of clients {tls[option]}", advice)
 
     def _finish_protocols(self) -> None:
-        """Drop `h2` from pools of TCP and UDP listeners, and the PROXY header from `h2` pools."""
-        passed = {
-            name for each in self.listeners if each.protocol != "http" for name in pools_of(each)
+        """Remove HTTP/2 to backends, or the PROXY header, from pools that cannot have it.
+
+        A pool that a TCP or UDP listener uses loses its `h2`. Other `h2` pools lose the PROXY
+        header.
+        """
+        non_http_pools = {
+            name
+            for listener in self.listeners
+            if listener.protocol != "http"
+            for name in pools_of(listener)
         }
         for name, pool in self.pools.items():
             if pool.options.get("protocol") != "h2":
                 continue
-            if name in passed:
+            if name in non_http_pools:
                 del pool.options["protocol"]
             elif pool.options.pop("proxy_protocol", None):
-                instead = (
+                advice = (
                     "HTTP/2 shares connections between clients; X-Forwarded-For has their addresses"
                 )
-                self.notes.add(pool.place, f"the PROXY header for {pool.title}", instead)
+                self.notes.add(pool.place, f"the PROXY header for {pool.title}", advice)
 
     def _probe_datagrams(self) -> None:
-        """Probe pools with datagrams if only UDP listeners use them, unless they name a check."""
-        others = {
-            name for each in self.listeners if each.protocol != "udp" for name in pools_of(each)
+        """Give a UDP health check to each pool that only UDP listeners use.
+
+        A pool keeps its check if that explicitly has the protocol `tcp` or `udp`.
+        """
+        non_udp_pools = {
+            name for other in self.listeners if other.protocol != "udp" for name in pools_of(other)
         }
         for listener in self.listeners:
             for name in pools_of(listener):
-                if listener.protocol == "udp" and name not in others:
+                if listener.protocol == "udp" and name not in non_udp_pools:
                     options = self.pools[name].options
                     if options.get("health", {}).get("protocol") not in ("tcp", "udp"):
                         options["health"] = {"protocol": "udp"}
 
 
 def refusal(status: int) -> Options:
-    """Return the option by which a route answers with `status`, or with the most similar one.
+    """Return the option that makes a route refuse with `status`, or the closest allowed status.
 
-    nginx' 444 closes the connection without a response, which becomes 404.
+    nginx's 444, which closes the connection without a response, becomes 404.
     """
     if status not in REFUSALS:
-        status = NOT_FOUND if status == NO_ANSWER else 403 if status < 500 else 503
+        if status == NO_ANSWER:
+            status = NOT_FOUND
+        elif status < 500:
+            status = 403
+        else:
+            status = 503
     return {"refuse": status}
 
 
 def is_error_page(status: str, path: str) -> bool:
-    """Return whether `error_pages` can have the file at `path` for this status."""
+    """Return whether the option `error_pages` accepts the file at `path` for this status."""
     return status.isdecimal() and fits("listener.*.error_pages", {status: path})
 
 
-def fixed_answer(code: str, text: str, kind: str = "") -> Options | None:
-    """Return the `answer` of a route with this text; None if meshlb cannot send it."""
-    if not code.isdecimal():
+def fixed_answer(status: str, text: str, kind: str = "") -> Options | None:
+    """Return the `answer` option for a fixed response; None if meshlb cannot send it."""
+    if not status.isdecimal():
         return None
-    answer: Options = {"status": int(code)}
-    if code != "204":
+    answer: Options = {"status": int(status)}
+    if status != "204":  # 204 No Content has no body.
         answer |= {"text": text, "type": kind or "text/plain"}
-    is_good = all(
+    is_valid = all(
         fits(f"listener.*.routes.*.answer.{option}", value) for option, value in answer.items()
     )
-    usual = {"status": 200, "type": "text/plain"}
-    return (
-        {key: value for key, value in answer.items() if value != usual.get(key)}
-        if is_good
-        else None
-    )
+    defaults = {"status": 200, "type": "text/plain"}
+    if not is_valid:
+        return None
+    return {key: value for key, value in answer.items() if value != defaults.get(key)}
 
 
 def _share_pages(listener: ListenerDraft) -> None:
-    """Move error pages that all routes have in common to the listener."""
-    rows = [row.options for row in listener.routes if "redirect" not in row.options]
-    pages = rows[0].get("error_pages") if rows else None
-    if pages and all(row.get("error_pages") == pages for row in rows):
+    """Move the error pages to the listener, if all routes except redirects have the same ones."""
+    routes = [route.options for route in listener.routes if "redirect" not in route.options]
+    pages = routes[0].get("error_pages") if routes else None
+    if pages and all(route.get("error_pages") == pages for route in routes):
         listener.options["error_pages"] = {**listener.options.get("error_pages", {}), **pages}
-        for row in rows:
-            del row["error_pages"]
+        for route in routes:
+            del route["error_pages"]
 
 
 def valid_conditions(route: Options) -> Options:
     """Return the conditions of a route, without a host or a path that a node would reject."""
     valid = {key: route[key] for key in route if key in CONDITIONS}
-    for key, *others in (("host",), ("path", "exact")):
+    # `exact` refers to the path, so it is dropped with an invalid path.
+    for key, *dependent_keys in (("host",), ("path", "exact")):
         if not _is_valid_if_set(route, key):
-            valid = {each: valid[each] for each in valid if each not in (key, *others)}
+            valid = {name: valid[name] for name in valid if name not in (key, *dependent_keys)}
     return valid
 
 
 def _share_headers(listener: ListenerDraft) -> None:
-    """Move header fields that all routes set to the same value to the listener."""
-    rows = [row.options for row in listener.routes if row.options.keys() & TARGETS]
-    if not rows or listener.protocol != "http":
+    """Move the header edits that all serving routes have in common to the listener."""
+    routes = [route.options for route in listener.routes if route.options.keys() & TARGETS]
+    if not routes or listener.protocol != "http":
         return
-    for action, fields in list(rows[0].get("headers", {}).items()):
-        if action.endswith("_request") and any("auth" in row for row in rows):
+    # An action is a key of `headers`, such as `set_request`.
+    for action, fields in list(routes[0].get("headers", {}).items()):
+        if action.endswith("_request") and any("auth" in route for route in routes):
             continue  # A login service gets the listener's headers too, and may trust them.
         for name, value in list(fields.items()):
-            own = listener.options.get("headers", {}).get(action, ())
-            alike = [row.get("headers", {}).get(action, {}).get(name) == value for row in rows]
-            if name not in own and all(alike):
-                shared = own if isinstance(own, dict) else dict.fromkeys(own, "")
-                listener.options.setdefault("headers", {})[action] = {**shared, name: value}
-                for row in rows:
-                    _unset(row, action, name)
+            listener_fields = listener.options.get("headers", {}).get(action, ())
+            has_same_value = [
+                route.get("headers", {}).get(action, {}).get(name) == value for route in routes
+            ]
+            if name not in listener_fields and all(has_same_value):
+                existing = (
+                    listener_fields
+                    if isinstance(listener_fields, dict)
+                    else dict.fromkeys(listener_fields, "")
+                )
+                listener.options.setdefault("headers", {})[action] = {**existing, name: value}
+                for route in routes:
+                    _unset(route, action, name)
 
 
 def _unset(options: Options, action: str, name: str) -> None:
-    """Remove a field from `headers`, and tables that are empty then."""
+    """Remove the field `name` from a route's `headers`, and drop the tables that become empty."""
     fields = {key: value for key, value in options["headers"][action].items() if key != name}
     headers = {**options["headers"], action: fields}
     options["headers"] = {key: value for key, value in headers.items() if value}
@@ -686,21 +787,22 @@ def _is_valid_if_set(options: Options, key: str) -> bool:
 
 
 def pools_of(listener: ListenerDraft) -> set[str]:
-    """Return the names of the pools that answer the clients of a listener."""
-    rows = [listener.options, *(route.options for route in listener.routes)]
+    """Return the names of the pools that a listener uses, in routes, splits, `sni` and `auth`."""
+    tables = [listener.options, *(route.options for route in listener.routes)]
     return {
         options["pool"]
         for options in (
-            *rows,
+            *tables,
             *listener.options.get("sni", ()),
-            *(row["auth"] for row in rows if "auth" in row),
+            *(table["auth"] for table in tables if "auth" in table),
         )
         if "pool" in options
-    }.union(*(row.get("split", ()) for row in rows))
+    }.union(*(table.get("split", ()) for table in tables))
 
 
 @functools.cache
 def _option(option_path: str) -> Any:
+    """Return the schema's parser for the values of the option at `option_path`."""
     return paths.at(Settings, tuple(option_path.split(".")))
 
 
@@ -714,13 +816,17 @@ def fits(option_path: str, value: object) -> bool:
 
 
 def source_of(rule: Options) -> tuple[str, str]:
-    """Return (by, name) of a sticky rule; no name for meshlb's cookie, as a pool has only one."""
+    """Return the part of a request that a sticky rule reads, as the rule's (`by`, `name`).
+
+    The name is empty for the cookie that meshlb sets itself, because a pool has only one such
+    cookie. Header names are in lower case.
+    """
     name = "" if rule["by"] == "cookie" else rule.get("name", "")
     return rule["by"], name.lower() if rule["by"] == "header" else name
 
 
 def cookie_domain(text: str) -> Options:
-    """Return the `domain` of a load-balancer cookie; empty if browsers would reject it."""
+    """Return the `domain` option for meshlb's sticky cookie; empty if browsers would reject it."""
     domain = text.removeprefix(".")
     return {"domain": domain} if fits("pool.*.sticky.*.domain", domain) else {}
 
@@ -731,19 +837,19 @@ def parse_number(text: str) -> int | None:
 
 
 def label(text: str) -> str:
-    """Return `text` as a label, which may have letters, digits, `.`, `_` and `-`."""
-    fit = re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip("-.")
-    return fit[:LABEL_CHARACTERS_MAX] or "unnamed"
+    """Return `text` as a valid name for a pool or the like: letters, digits, `.`, `_` and `-`."""
+    cleaned = re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip("-.")
+    return cleaned[:LABEL_CHARACTERS_MAX] or "unnamed"
 
 
-def unique(text: str, taken: Container[str]) -> str:
-    """Return `text` as a label that is not in `taken`, if necessary with a number at the end."""
-    name = first = label(text)
+def unique(text: str, used_names: Container[str]) -> str:
+    """Return `text` as a valid name that is not in `used_names`, adding a number if needed."""
+    name = base_name = label(text)
     number = 1
-    while name in taken:
+    while name in used_names:
         number += 1
-        ending = f"-{number}"
-        name = first[: LABEL_CHARACTERS_MAX - len(ending)] + ending
+        suffix = f"-{number}"
+        name = base_name[: LABEL_CHARACTERS_MAX - len(suffix)] + suffix
     return name
 
 
@@ -759,6 +865,8 @@ def _fault_of_pair(options: Options, directory: Path) -> str:
 
 
 def _collide(one: ListenerDraft, other: ListenerDraft) -> bool:
+    """Return whether two listeners cannot both bind their addresses."""
+    # A commented-out listener binds nothing, and UDP ports are separate from TCP ports.
     if one.waits_for or other.waits_for or (one.protocol == "udp") != (other.protocol == "udp"):
         return False
     return one.bind.meets(other.bind)

@@ -1,6 +1,8 @@
-"""Reads `keepalived.conf` into a draft: floating addresses, and listeners for virtual servers.
+"""Reads `keepalived.conf` into a draft of a meshlb configuration.
 
-See keepalived.conf(5). Features that meshlb lacks, such as `track_script`, become notes.
+The virtual IPs of VRRP instances become floating addresses, and each `virtual_server` becomes a
+pool with its listeners. Features that meshlb lacks, such as `track_script`, become notes for the
+user. See keepalived.conf(5).
 """
 
 import glob
@@ -27,13 +29,14 @@ CLUSTER_PORT: Final = 7946
 """The port that nodes use among themselves after `meshlb init`."""
 
 PERSISTENCE_S: Final = 360.0
-"""The value of `persistence_timeout` if none is given."""
+"""keepalived's default for a `persistence_timeout` without a value."""
 
 _TOKEN: Final = re.compile(
     r'"(?P<quoted>[^"]*)"|(?P<mark>[{}])|(?P<comment>[#!].*)|(?:\$\{\w*\}|[^\s{}"])+'
 )
 _VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\w+))", re.ASCII)
 _DEFINITION: Final = re.compile(r"\s*\$(\w+)\s*=\s*(.*?)\s*", re.ASCII)
+"""Matches a line that defines a variable: `$NAME = value`."""
 
 _CHECKED: Final = (
     "probes only open a connection or request a path, so a server that fails the old check still "
@@ -58,6 +61,8 @@ _TRACKING: Final = {
 }
 """The advice for each `track_*` block of a VRRP instance or sync group."""
 
+# The advice for each keyword in a `vrrp_instance`, a `vrrp_sync_group` and a `virtual_server`. An
+# empty text means that the keyword gets no note.
 _INSTANCE: Final = table(
     {
         """
@@ -90,6 +95,7 @@ _BALANCE: Final = {
     **dict.fromkeys(("lc", "wlc", "sed", "nq", "lblc", "lblcr"), "least-connections"),
     **dict.fromkeys(("sh", "mh", "dh"), "rendezvous"),
 }
+"""The `balance` for each IPVS scheduler; with any other scheduler the pool keeps its default."""
 _CHECK_TIMEOUT_S: Final = 5
 """The default of keepalived's `connect_timeout`."""
 
@@ -105,42 +111,54 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     Raises:
         UnreadableError: the braces do not match, or the file exceeds a limit.
     """
-    top = Directive(start, "", (), _Files(draft).read(text, start))
-    for instance in top.all("vrrp_instance"):
+    root = Directive(start, "", (), _Files(draft).read(text, start))
+    for instance in root.all("vrrp_instance"):
         _read_instance(instance, draft)
-    for group in top.all("vrrp_sync_group"):
+    for group in root.all("vrrp_sync_group"):
         draft.notes.about(group, "meshlb moves each address independently of the others")
         _note(group, _GROUP, draft)
-    groups = {" ".join(each.words): each for each in top.all("virtual_server_group")}
-    for server in top.all("virtual_server"):
-        _read_server(server, groups, draft)
+    server_groups = {
+        " ".join(server_group.words): server_group
+        for server_group in root.all("virtual_server_group")
+    }
+    for server in root.all("virtual_server"):
+        _read_server(server, server_groups, draft)
 
 
 def _read_instance(instance: Directive, draft: Draft) -> None:
+    """Read the virtual IPs of a `vrrp_instance`, and the machines that share them."""
     for block in instance.all("virtual_ipaddress", "virtual_ipaddress_excluded"):
-        for each in block.block or ():
-            if fits("cluster.addresses", each.name):
-                draft.addresses.setdefault(each.name)
+        for entry in block.block or ():
+            # The first word of an entry, parsed as its name, is the address.
+            if fits("cluster.addresses", entry.name):
+                draft.addresses.setdefault(entry.name)
             else:
-                instead = "expected an IP address that can move from one machine to another"
-                if (variable := _VARIABLE.search(each.name)) is not None:
-                    instead = unset("keepalived", variable[1] or variable[2])
-                draft.notes.about(each, instead)
-    hosts = [each.name for block in instance.all("unicast_peer") for each in block.block or ()]
+                advice = "expected an IP address that can move from one machine to another"
+                if (variable := _VARIABLE.search(entry.name)) is not None:
+                    advice = unset("keepalived", variable[1] or variable[2])
+                draft.notes.about(entry, advice)
+
+    # The unicast peers and this machine will be the members of the cluster.
+    hosts = [entry.name for block in instance.all("unicast_peer") for entry in block.block or ()]
     if hosts:
-        hosts += [each.value for each in instance.all("unicast_src_ip")]
-    found = [backend_address(f"[{host}]:{CLUSTER_PORT}") for host in hosts]
-    draft.members |= dict.fromkeys(sorted(str(each) for each in found if each is not None))
+        hosts += [entry.value for entry in instance.all("unicast_src_ip")]
+    addresses = [backend_address(f"[{host}]:{CLUSTER_PORT}") for host in hosts]
+    draft.members |= dict.fromkeys(
+        sorted(str(address) for address in addresses if address is not None)
+    )
     _note(instance, _INSTANCE, draft)
 
 
 def _read_server(server: Directive, groups: dict[str, Directive], draft: Draft) -> None:
-    """Add a listener for each address, and one pool for all of them."""
+    """Add a listener for each address of a `virtual_server`, and one pool for all of them.
+
+    `groups` has the `virtual_server_group` blocks by their names.
+    """
     protocol = Scope((server,)).value("protocol").lower() or "tcp"
     addresses = list(_addresses_of(server, groups))
     if not addresses or protocol not in ("tcp", "udp"):
-        instead = "expected an address, a port, and TCP or UDP; left out"
-        draft.notes.loses_route(server, instead)
+        advice = "expected an address, a port, and TCP or UDP; left out"
+        draft.notes.loses_route(server, advice)
         return
     name = f"{protocol}-{addresses[0].port}"
     pool = draft.add_pool(server.place, name, server.text)
@@ -150,49 +168,61 @@ def _read_server(server: Directive, groups: dict[str, Directive], draft: Draft) 
         )
         listener.options |= {"protocol": protocol, "pool": pool.name}
     draft.notes.about(server, _CLIENTS)
+
     _read_sessions(server, pool)
-    for real in server.all("real_server"):
-        _read_backend(real, server, addresses[0].port, pool, draft)
-    for sorry in server.all("sorry_server"):
-        own: Options = {"sticky": False} if "sticky" in pool.options else {}
-        _add_backend(sorry, addresses[0].port, pool, draft, backup=True, **own)
+    for real_server in server.all("real_server"):
+        _read_backend(real_server, server, addresses[0].port, pool, draft)
+    # A sorry server gets clients only while the real servers are down, so they must not stick.
+    for sorry_server in server.all("sorry_server"):
+        options: Options = {"sticky": False} if "sticky" in pool.options else {}
+        _add_backend(sorry_server, addresses[0].port, pool, draft, backup=True, **options)
     if protocol == "udp":
         _keep_tcp_checks(server, pool, draft)
     _note(server, _SERVER, draft)
 
 
 def _keep_tcp_checks(server: Directive, pool: PoolDraft, draft: Draft) -> None:
-    """Probe the backends of a UDP server by TCP if keepalived probes all of them so."""
+    """Keep the TCP or HTTP health check of a UDP `virtual_server`, if all its servers have it.
+
+    Otherwise remove the check's details, and add a note: the pool will be probed by UDP.
+    """
     if "health" not in pool.options:
         return
-    checks = [real.last("HTTP_GET") or real.last("TCP_CHECK") for real in server.all("real_server")]
+    checks = [
+        real_server.last("HTTP_GET") or real_server.last("TCP_CHECK")
+        for real_server in server.all("real_server")
+    ]
+    # None stands for a server without such a check, or whose check goes to another address.
     kinds = {check.name if check and not check.last("connect_ip") else None for check in checks}
     if len(kinds) == 1 and None not in kinds:
         pool.options["health"]["protocol"] = "tcp"
-        for sorry in server.all("sorry_server"):
-            draft.notes.about(sorry, "meshlb probes it by TCP too, so it must accept connections")
+        for sorry_server in server.all("sorry_server"):
+            draft.notes.about(
+                sorry_server, "meshlb probes it by TCP too, so it must accept connections"
+            )
         return
     for backend in pool.backends:
         backend.options.pop("health", None)
     for option in ("path", "host", "status"):
         pool.options["health"].pop(option, None)
-    instead = "a pool has one kind of check, at its backends' addresses; all are probed by UDP"
-    draft.notes.add(server.place, "TCP checks of only some servers, or of other addresses", instead)
+    advice = "a pool has one kind of check, at its backends' addresses; all are probed by UDP"
+    draft.notes.add(server.place, "TCP checks of only some servers, or of other addresses", advice)
 
 
 def _addresses_of(server: Directive, groups: dict[str, Directive]) -> Iterator[Address]:
+    """Yield the addresses of a `virtual_server`: its own, or those of the group that it names."""
     if server.words[:1] == ("group",):
         group = groups.get(" ".join(server.words[1:]))
-        found = [(each.name, *each.words) for each in (group.block or () if group else ())]
+        entries = [(entry.name, *entry.words) for entry in (group.block or () if group else ())]
     else:
-        found = [server.words]
-    for words in found:
-        if len(words) > 1:
+        entries = [server.words]
+    for words in entries:
+        if len(words) > 1:  # The words are an address and a port.
             yield from listener_addresses(f"[{words[0]}]:{words[1]}")
 
 
 def _read_sessions(server: Directive, pool: PoolDraft) -> None:
-    """Read how clients are distributed, and how long each of them stays with its server."""
+    """Read the balancing algorithm, and how long each client stays with its server."""
     algorithm = server.last("lvs_sched") or server.last("lb_algo")
     balance = _BALANCE.get(algorithm.value) if algorithm else None
     if balance is not None:
@@ -202,15 +232,19 @@ def _read_sessions(server: Directive, pool: PoolDraft) -> None:
         ttl = parse_number(persistence.value) or PERSISTENCE_S
         pool.stick([{"by": "source-ip", "ttl": float(ttl)}])
     elif balance == "rendezvous":
+        # Rendezvous hashing uses the session key, so a rule has to make the address that key.
         pool.stick([{"by": "source-ip"}])
 
 
 def _add_backend(
     real: Directive, port: int, pool: PoolDraft, draft: Draft, **options: Any
 ) -> Row | None:
-    """Add the backend for a server and return it; None if it has no valid address."""
-    host, given = (*real.words, "", "")[:2]
-    address = backend_address(f"[{host}]:{given or port}")
+    """Add the backend for a `real_server` or `sorry_server`; return None if its address is invalid.
+
+    `port` is used if the directive has no port of its own.
+    """
+    host, own_port = (*real.words, "", "")[:2]
+    address = backend_address(f"[{host}]:{own_port or port}")
     if address is None:
         draft.notes.about(real, "expected an address and a port; left out")
         return None
@@ -219,64 +253,74 @@ def _add_backend(
 
 
 def _read_backend(
-    real: Directive, server: Directive, port: int, pool: PoolDraft, draft: Draft
+    real_server: Directive, server: Directive, port: int, pool: PoolDraft, draft: Draft
 ) -> None:
-    weight = parse_number(Scope((real,)).value("weight"))
+    """Add a `real_server` of the virtual `server` with its weight, limit and health checks."""
+    weight = parse_number(Scope((real_server,)).value("weight"))
     if weight == 0:
-        draft.notes.about(real, "has the weight 0; left out")
+        draft.notes.about(real_server, "has the weight 0; left out")
         return
-    backend = _add_backend(real, port, pool, draft, **({"weight": weight} if weight else {}))
+    backend = _add_backend(real_server, port, pool, draft, **({"weight": weight} if weight else {}))
     if backend is None:
         return
-    limit = real.last("uthreshold")
-    limit_connections(draft.notes, pool, (limit or real).place, limit.value if limit else "")
-    _read_health(real, server, backend, pool, draft)
+    limit = real_server.last("uthreshold")  # The most connections to this server.
+    limit_connections(draft.notes, pool, (limit or real_server).place, limit.value if limit else "")
+    _read_health(real_server, server, backend, pool, draft)
 
 
 def _read_health(
-    real: Directive, server: Directive, backend: Row, pool: PoolDraft, draft: Draft
+    real_server: Directive, server: Directive, backend: Row, pool: PoolDraft, draft: Draft
 ) -> None:
-    """Read the health checks: a probe opens a connection, or requests the first path."""
-    for check in real.all(*_OTHER_CHECKS):
+    """Convert the health checks of a real server into the `health` of its pool.
+
+    A probe of meshlb opens a connection, or requests one path: the first `url` of an `HTTP_GET`.
+    """
+    for check in real_server.all(*_OTHER_CHECKS):
         draft.notes.add(check.place, f"{check.name} of a server", _CHECKED)
-    for check in real.all("HTTP_GET"):
+
+    for check in real_server.all("HTTP_GET"):
         for url in list(check.all("url"))[:1]:
-            for key, name in (("path", "path"), ("host", "virtualhost")):
-                text = Scope((url, check, real, server)).value(name)
-                if text and fits(f"pool.*.health.{key}", text):
-                    pool.options.setdefault("health", {})[key] = text
-            statuses = ",".join(word for each in url.all("status_code") for word in each.words)
+            for option, keyword in (("path", "path"), ("host", "virtualhost")):
+                # The innermost of these blocks that has the keyword decides.
+                text = Scope((url, check, real_server, server)).value(keyword)
+                if text and fits(f"pool.*.health.{option}", text):
+                    pool.options.setdefault("health", {})[option] = text
+            statuses = ",".join(word for line in url.all("status_code") for word in line.words)
             health = pool.options.get("health", {})
             if "path" in health and fits("pool.*.health.status", statuses):
                 health["status"] = statuses
-    for check in real.all("HTTP_GET", "TCP_CHECK"):
+
+    for check in real_server.all("HTTP_GET", "TCP_CHECK"):
         health = pool.options.setdefault("health", {})
-        text = Scope((check, real, server)).value("connect_timeout")
+        text = Scope((check, real_server, server)).value("connect_timeout")
         is_valid = re.fullmatch(r"[0-9.]+", text) and fits("pool.*.health.timeout", f"{text}s")
         seconds = text if is_valid else _CHECK_TIMEOUT_S
+        # The pool has one time-out for all its backends, so the longest is used.
         health["timeout"] = max(float(seconds), health.get("timeout", 0))
-        other = check.last("connect_port")
-        port = None if other is None else parse_number("".join(other.words))
-        if port and f"{port}" != "".join(real.words[1:2]):
+        connect_port = check.last("connect_port")
+        port = None if connect_port is None else parse_number("".join(connect_port.words))
+        if port and f"{port}" != "".join(
+            real_server.words[1:2]
+        ):  # It is not the server's own port.
             backend.options["health"] = {"port": port}
 
 
-def _note(block: Directive, known: dict[str, str], draft: Draft) -> None:
-    """Add notes on the options of a block that are lost."""
-    for each in block.block or ():
-        name = "notify" if each.name.startswith("notify_") else each.name
+def _note(block: Directive, advice_by_keyword: dict[str, str], draft: Draft) -> None:
+    """Add a note on each directive of `block`, except those whose advice is an empty text."""
+    for directive in block.block or ():
+        name = "notify" if directive.name.startswith("notify_") else directive.name
         if name in _TRACKING:
-            tracked = " ".join((name, *(entry.name for entry in each.block or ())))
-            draft.notes.add(each.place, tracked, _TRACKING[name])
-        elif instead := known.get(name, NO_COUNTERPART):
-            draft.notes.about(each, instead)
+            tracked = " ".join((name, *(entry.name for entry in directive.block or ())))
+            draft.notes.add(directive.place, tracked, _TRACKING[name])
+        elif advice := advice_by_keyword.get(name, NO_COUNTERPART):
+            draft.notes.about(directive, advice)
 
 
 # Syntax -----------------------------------------------------------------------------------------
 
 
 class _Files:
-    """Reads a file and its includes. Each line is a directive, with or without a block."""
+    """Parses a file and its includes. Each line is a directive, with or without a block."""
 
     def __init__(self, draft: Draft) -> None:
         self._notes = draft.notes
@@ -284,65 +328,77 @@ class _Files:
         self._files = 0
 
     def read(self, text: str, start: SourceLine) -> tuple[Directive, ...]:
-        found: list[list[Directive]] = [[]]
-        opened: list[tuple[SourceLine, Sequence[str]]] = []
-        for number, raw in enumerate(text.split("\n"), start.line):
-            place = SourceLine(start.file, number)
+        """Return the top-level directives of `text`, whose first line is at `start`."""
+        # The directives so far at the top level and in each open block, the innermost last.
+        levels: list[list[Directive]] = [[]]
+        # For each open block: where it begins, and the words before its brace.
+        open_blocks: list[tuple[SourceLine, Sequence[str]]] = []
+        for number, line in enumerate(text.split("\n"), start.line):
+            source_line = SourceLine(start.file, number)
             words = list[str]()
-            for word in self._words_of(raw):
+            for word in self._words_of(line):
                 if word == "{":
-                    if not words and found[-1] and found[-1][-1].block is None:
-                        last = found[-1].pop()  # The brace is on a line of its own.
-                        words = [last.name, *last.words]
-                    opened.append((place, words or [""]))
-                    found.append([])
+                    if not words and levels[-1] and levels[-1][-1].block is None:
+                        # The brace is on a line of its own, and belongs to the previous directive.
+                        previous = levels[-1].pop()
+                        words = [previous.name, *previous.words]
+                    open_blocks.append((source_line, words or [""]))
+                    levels.append([])
                     words = []
-                    if len(opened) > DEPTH_MAX:
-                        raise UnreadableError(f"{place}: blocks are nested too deeply")
+                    if len(open_blocks) > DEPTH_MAX:
+                        raise UnreadableError(f"{source_line}: blocks are nested too deeply")
                 elif word == "}":
-                    found[-1] += self._directives(place, words)
+                    levels[-1] += self._directives(source_line, words)
                     words = []
-                    if not opened:
-                        raise UnreadableError(f"{place}: found a `}}` without its `{{`")
-                    block = tuple(found.pop())
-                    where, (name, *rest) = opened.pop()
-                    found[-1].append(Directive(where, name, tuple(rest), block))
+                    if not open_blocks:
+                        raise UnreadableError(f"{source_line}: found a `}}` without its `{{`")
+                    block = tuple(levels.pop())
+                    block_start, (name, *arguments) = open_blocks.pop()
+                    levels[-1].append(Directive(block_start, name, tuple(arguments), block))
                 else:
                     words.append(word)
-            found[-1] += self._directives(place, words)
-        if opened:
-            where, names = opened[-1]
-            raise UnreadableError(f"{where}: the block of `{' '.join(names)}` is never closed")
-        return tuple(found[0])
+            levels[-1] += self._directives(source_line, words)
+        if open_blocks:
+            block_start, names = open_blocks[-1]
+            raise UnreadableError(
+                f"{block_start}: the block of `{' '.join(names)}` is never closed"
+            )
+        return tuple(levels[0])
 
-    def _words_of(self, raw: str) -> Iterator[str]:
-        """Yield the words and braces of a line, with the values of its variables."""
-        if (defined := _DEFINITION.fullmatch(raw)) is not None:
-            self._variables[defined[1]] = defined[2].strip('"')
+    def _words_of(self, line: str) -> Iterator[str]:
+        """Yield the words and braces of a line, with variables replaced by their values.
+
+        A line that defines a variable yields nothing.
+        """
+        if (definition := _DEFINITION.fullmatch(line)) is not None:
+            self._variables[definition[1]] = definition[2].strip('"')
             return
         # Templates for several machines use variables of the environment.
-        known = {**os.environ, **self._variables}
-        raw = _VARIABLE.sub(lambda match: known.get(match[1] or match[2], match[0]), raw)
-        for match in _TOKEN.finditer(raw):
+        variables = {**os.environ, **self._variables}
+        line = _VARIABLE.sub(lambda match: variables.get(match[1] or match[2], match[0]), line)
+        for match in _TOKEN.finditer(line):
             if match["comment"]:
                 return
             yield match[0] if match["quoted"] is None else match["quoted"]
 
-    def _directives(self, place: SourceLine, words: Sequence[str]) -> Iterable[Directive]:
+    def _directives(self, source_line: SourceLine, words: Sequence[str]) -> Iterable[Directive]:
+        """Return the directive that `words` form; for an `include`, those of its files."""
         if not words:
             return ()
         if words[0] != "include" or len(words) != 2:
-            return (Directive(place, words[0], tuple(words[1:])),)
-        paths = _files_in(Path(place.file).parent, words[1]) or _files_in(Path("/"), words[1])
+            return (Directive(source_line, words[0], tuple(words[1:])),)
+        paths = _files_in(Path(source_line.file).parent, words[1]) or _files_in(Path("/"), words[1])
         if not paths:
             self._notes.add(
-                place, " ".join(words), "found no such file; put it there, and import again"
+                source_line, " ".join(words), "found no such file; put it there, and import again"
             )
         self._files += len(paths)
         if self._files > FILES_MAX:
-            raise UnreadableError(f"{place}: more than {FILES_MAX} files are included")
+            raise UnreadableError(f"{source_line}: more than {FILES_MAX} files are included")
         return [
-            each for path in paths for each in self.read(read_text(path), SourceLine(str(path), 1))
+            directive
+            for path in paths
+            for directive in self.read(read_text(path), SourceLine(str(path), 1))
         ]
 
 

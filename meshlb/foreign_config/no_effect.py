@@ -1,11 +1,9 @@
-"""Lists the lines of other proxies that an import may pass over, and why.
+"""Lists the lines of other proxies that an import may skip without a note, and why.
 
-Every other line changes the new file or gets a note. A test checks that by leaving out each line of
-the published configurations.
+Every other line changes the new file or gets a note. A test checks that with published
+configurations, by leaving out each of their lines in turn.
 
-Entries are separated by `;`. Each is a regular expression for the first words of a line. HAProxy's
-options of `bind` and `server` follow `bind:` and `server:`, and annotations have no prefix.
-`kubernetes.translation.annotations` has the annotations that are never needed.
+`kubernetes.translation.annotations` lists the annotations that are never needed.
 """
 
 import functools
@@ -21,6 +19,9 @@ ABSENT: Final = "It turns off something that meshlb does not do."
 PART: Final = "It only refines or serves another line, which is carried over or has a note."
 LABEL: Final = "It only names or describes something."
 
+# For each proxy: the lines to skip, grouped by the reason. Entries are separated by `;`, and each
+# is a regular expression for the first words of a line. The options of a `bind` or `server` line
+# follow `bind:` or `server:`, and annotations are written without their prefix.
 NO_EFFECT: Final = {
     SourceKind.HAPROXY: {
         PROCESS: r"""
@@ -114,5 +115,7 @@ def has_no_effect(kind: SourceKind, text: str) -> bool:
 
 @functools.cache
 def _pattern(kind: SourceKind) -> re.Pattern[str]:
+    """Return one regular expression that matches all entries of `NO_EFFECT` for a proxy."""
+    # White space before a `|` comes from wrapping a long entry, and is not part of the pattern.
     entries = re.sub(r"\s+(?=\|)", "", ";".join(NO_EFFECT[kind].values())).split(";")
-    return re.compile(f"(?:{'|'.join(' '.join(each.split()) for each in entries)})(?: |$)")
+    return re.compile(f"(?:{'|'.join(' '.join(entry.split()) for entry in entries)})(?: |$)")

@@ -1,8 +1,13 @@
-"""Collects notes on what an import could not convert, printed as `FILE:LINE: OPTION: ADVICE`.
+"""Collects the notes that tell the user what an import could not convert.
 
-`ROUTE LOST` marks requests that no longer reach their target, `CLOSED NOW` and `OPEN NOW` a lost
-access rule, and `NOT STICKY` lost session affinity. Every note fails `--strict`, unless its advice
-ends with `HARMLESS`.
+A note is printed as `FILE:LINE: OPTION: ADVICE`. The serious ones also have a label:
+
+- `ROUTE LOST`: requests no longer reach their target.
+- `CLOSED NOW`: an access rule is lost, so everybody is refused where it applied.
+- `OPEN NOW`: an access rule is lost, and clients that it refused may get through.
+- `NOT STICKY`: session affinity is lost.
+
+Every note makes `meshlb import --strict` fail, unless its advice ends with `HARMLESS`.
 """
 
 import re
@@ -20,9 +25,10 @@ FILE_SHOWN_MAX: Final = 4_096
 """The most line numbers, options, and characters of the advice and the file name in one note."""
 
 _EXPOSED: Final = "OPEN NOW: "
+"""The label of a note on a lost access rule whose requests are now let through."""
 
 CLOSED: Final = "CLOSED NOW: "
-"""The prefix of the advice for a lost access rule whose place refuses everybody."""
+"""The prefix of the advice for a lost access rule whose requests are now all refused."""
 
 NOT_STICKY: Final = "NOT STICKY: "
 """The prefix of the advice for a line whose session affinity is lost."""
@@ -41,13 +47,14 @@ _ONLY_STICKS: Final = re.compile(
     r"|jvm_route|session_sticky|consistent_hash|balancer_by_lua\w*"  # modules of nginx
     r"|persistence_(?:granularity|engine)|carp|(?:source|user)hash)(?![\w-])"  # keepalived, Squid
 )
-"""The options that meshlb lacks and that keep clients at a server; their notes are `NOT_STICKY`."""
+"""Matches the options for session affinity that meshlb lacks; their notes get `NOT_STICKY`."""
 
 IsOpen = bool | Callable[[], bool]
+"""Whether a lost option leaves requests unprotected, or a function that can tell this later."""
 
 
 class SourceText(Protocol):
-    """A piece of the old file."""
+    """A line or directive of the imported file."""
 
     @property
     def place(self) -> SourceLine:
@@ -55,31 +62,36 @@ class SourceText(Protocol):
 
     @property
     def text(self) -> str:
-        """The text of the piece."""
+        """The text of the line or directive."""
 
 
 class Usage:
-    """Records which lines the translators have carried over, and for which places.
+    """Records which lines a reader has converted, so that the remaining ones can get a note.
 
-    Lines and places are compared by identity, because one file may be included in several places.
+    A line can be marked everywhere, or only for one block in which it applies. Lines and blocks are
+    compared by identity, because one file may be included in several places.
     """
 
     def __init__(self) -> None:
         self._used: dict[tuple[int, int], object] = {}
+        """The marked (line, block) pairs, by their ids."""
 
     def mark(self, *lines: object, at: object = None) -> None:
-        """Record that `lines` are converted with all their arguments, or have a note."""
+        """Record that `lines` are converted with all their arguments, or have a note.
+
+        `at` is the block for which that is so; None stands for all blocks.
+        """
         for line in lines:
             self._used[id(line), id(at)] = line, at  # This keeps their ids from being reused.
 
     def has(self, line: object, at: object = None) -> bool:
-        """Return whether a line was marked for this place, or for all places."""
+        """Return whether `line` was marked for the block `at`, or for all blocks."""
         return (id(line), id(at)) in self._used or (id(line), id(None)) in self._used
 
 
 @dataclass(slots=True)
 class Note:
-    """The lines and options that share one advice."""
+    """The line numbers and options that share one piece of advice; the dicts are ordered sets."""
 
     lines: dict[int, None] = field(default_factory=dict)
     options: dict[str, None] = field(default_factory=dict)
@@ -89,17 +101,19 @@ class Note:
 class Notes:
     """All notes of one import. Options with the same advice share a note.
 
-    `is_open` says whether the finished file admits any client; if not, no note says `OPEN NOW`.
+    Attributes:
+        is_open: whether the finished file admits any client; if not, no note says `OPEN NOW`.
     """
 
     is_open: bool = True
     _added: dict[tuple[SourceLine, str, str, IsOpen], None] = field(default_factory=dict)
+    """The arguments of each call of `add`, as an ordered set."""
 
     def add(self, place: SourceLine, what: str, instead: str, *, exposes: IsOpen = False) -> None:
-        """Add a note that `what` at `place` was not carried over.
+        """Add a note that an option of the imported file was not converted.
 
         Args:
-            place: the line of the old file.
+            place: the position of the option in that file.
             what: the option, as it is written there.
             instead: what to do, or why nothing needs to be done.
             exposes: whether the old proxy used the option to refuse requests that meshlb lets
@@ -111,75 +125,82 @@ class Notes:
         instead = printable(instead, INSTEAD_SHOWN_MAX)
         self._added.setdefault((place, what, instead, exposes))
 
-    def about(self, line: SourceText, instead: str, *, exposes: IsOpen = False) -> None:
+    def about(self, line: SourceText, advice: str, *, exposes: IsOpen = False) -> None:
         """Add a note on a whole line or directive; see `add`."""
-        self.add(line.place, line.text, instead, exposes=exposes)
+        self.add(line.place, line.text, advice, exposes=exposes)
 
-    def unsticks(self, line: SourceText, instead: str) -> None:
+    def unsticks(self, line: SourceText, advice: str) -> None:
         """Add a `NOT STICKY` note: the session affinity of this line is lost."""
-        self.about(line, NOT_STICKY + instead)
+        self.about(line, NOT_STICKY + advice)
 
-    def loses_route(self, line: SourceText, instead: str) -> None:
+    def loses_route(self, line: SourceText, advice: str) -> None:
         """Add a `ROUTE LOST` note: the requests of this line now fail, or go elsewhere."""
-        self.about(line, ROUTE_LOST + instead)
+        self.about(line, ROUTE_LOST + advice)
 
     @property
     def has_losses(self) -> bool:
-        """Whether any note is not `HARMLESS`."""
-        return any(
-            label or not instead.endswith(HARMLESS) for label, _, instead, *_ in self._found()
-        )
+        """Whether the import has lost anything that matters: a note that is not `HARMLESS`."""
+        return any(label or not advice.endswith(HARMLESS) for label, _, advice, *_ in self._found())
 
     def urgent(self) -> Iterator[str]:
-        """Yield the notes that have a label in capitals."""
-        return (line for line in self.lines() if any(mark in line for mark in _LABELS))
+        """Yield the lines of the notes that have a label, such as `ROUTE LOST`."""
+        return (line for line in self.lines() if any(label in line for label in _LABELS))
 
     def warnings(self) -> Iterator[str]:
         """Yield the notes on lost access rules, which say `CLOSED NOW` or `OPEN NOW`."""
         return (line for line in self.lines() if CLOSED in line or _EXPOSED in line)
 
     def each(self) -> Iterator[tuple[SourceLine, str, bool]]:
-        """Yield the line and the text of each note, and whether it is a warning."""
-        for place, what, instead, exposes in self._added:
-            is_open = self.is_open and (exposes() if callable(exposes) else exposes)
-            yield place, f"{what}: {instead}", is_open
+        """Yield the position and the text of each note, and whether it is `OPEN NOW`."""
+        for source_line, option, advice, exposes in self._added:
+            is_exposed = self.is_open and (exposes() if callable(exposes) else exposes)
+            yield source_line, f"{option}: {advice}", is_exposed
 
     def __len__(self) -> int:
         return len(self._added)
 
     def _found(self) -> dict[tuple[str, ...], Note]:
-        """Return the notes by their warning, file and advice."""
-        found: dict[tuple[str, ...], Note] = {}
-        for place, what, instead, exposes in self._added:
-            is_open = self.is_open and (exposes() if callable(exposes) else exposes)
-            key = (_EXPOSED, place.file, instead, what) if is_open else ("", place.file, instead)
-            for mark in _LABELS:
-                if instead.startswith(mark) and not is_open:
-                    key = (mark, place.file, instead.removeprefix(mark), what)
-            note = found.setdefault(key, Note())
-            note.lines.setdefault(place.line)
-            note.options.setdefault(what)
-        return found
+        """Return the notes, grouped into the lines that will be printed.
+
+        A key is (label, file, advice), with an empty label if the note has none. The key of a note
+        with a label also has its option, so that different options are not merged.
+        """
+        groups: dict[tuple[str, ...], Note] = {}
+        for source_line, option, advice, exposes in self._added:
+            is_exposed = self.is_open and (exposes() if callable(exposes) else exposes)
+            if is_exposed:
+                key: tuple[str, ...] = (_EXPOSED, source_line.file, advice, option)
+            else:
+                key = ("", source_line.file, advice)
+            for label in _LABELS:
+                if advice.startswith(label) and not is_exposed:
+                    key = (label, source_line.file, advice.removeprefix(label), option)
+            note = groups.setdefault(key, Note())
+            note.lines.setdefault(source_line.line)
+            note.options.setdefault(option)
+        return groups
 
     def lines(self) -> Iterator[str]:
-        """Yield a line for each note: `urgent` ones first, and harmless ones last."""
+        """Yield a line to print for each note: those with a label first, and harmless ones last."""
         ordered = sorted(self._found().items(), key=_rank)
-        for (warning, file, instead, *_), note in ordered:
-            lines = _some([str(line) for line in sorted(note.lines)], LINES_SHOWN_MAX)
+        for (label, file, advice, *_), note in ordered:
+            line_numbers = _some([str(line) for line in sorted(note.lines)], LINES_SHOWN_MAX)
             options = _some(list(note.options), OPTIONS_SHOWN_MAX)
-            yield f"{printable(file, FILE_SHOWN_MAX)}:{lines}: {warning}{options}: {instead}"
+            yield f"{printable(file, FILE_SHOWN_MAX)}:{line_numbers}: {label}{options}: {advice}"
 
 
 def _rank(item: tuple[tuple[str, ...], Note]) -> tuple[int, bool, str, int]:
-    (label, file, instead, *_), note = item
-    return (*_LABELS, "").index(label), instead.endswith(HARMLESS), file, min(note.lines)
+    (label, file, advice, *_), note = item
+    return (*_LABELS, "").index(label), advice.endswith(HARMLESS), file, min(note.lines)
 
 
-def _some(texts: list[str], most: int) -> str:
-    shown = ", ".join(texts[:most])
-    return shown if len(texts) <= most else f"{shown} and {len(texts) - most} more"
+def _some(texts: list[str], count_max: int) -> str:
+    """Join the first `count_max` of `texts` with commas, and add "and N more" for the rest."""
+    joined = ", ".join(texts[:count_max])
+    return joined if len(texts) <= count_max else f"{joined} and {len(texts) - count_max} more"
 
 
+# Advice that is not specific to one proxy.
 NO_COUNTERPART: Final = "has no counterpart in meshlb"
 
 KNOWN_BY: Final = NOT_STICKY + (
@@ -204,13 +225,17 @@ NO_PAGE: Final = "expected a file with an error page on this machine: set one in
 
 def unset(proxy: str, *variables: str) -> str:
     """Return the advice for an option whose environment variables are not set."""
-    names = " ".join(f"${each}" for each in dict.fromkeys(variables))
+    names = " ".join(f"${variable}" for variable in dict.fromkeys(variables))
     return (
         f"not set in the environment of this command: {names}. Set it as for {proxy}, and import "
         "again"
     )
 
 
-def table(noted: Mapping[str, str]) -> dict[str, str]:
-    """Return {keyword: advice}; each key of `noted` has keywords that are separated by spaces."""
-    return {word: instead for words, instead in noted.items() for word in words.split()}
+def table(advice_by_keywords: Mapping[str, str]) -> dict[str, str]:
+    """Return {keyword: advice} from a mapping whose keys are keywords separated by spaces."""
+    return {
+        keyword: advice
+        for keywords, advice in advice_by_keywords.items()
+        for keyword in keywords.split()
+    }

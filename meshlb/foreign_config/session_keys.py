@@ -1,9 +1,12 @@
-"""Turns the key by which another proxy pins or hashes clients into sticky rules or `hash_by`.
+"""Turns the key by which another proxy keeps clients at a server into sticky rules or `hash_by`.
 
-Suppose HAProxy copies `?room=` into a variable, and sticks on its checksum. A sticky rule reads
-only the request itself, so the readers trace the key back to `ForeignKey("query", "room")`. The
-value need not be the same, as long as the same clients share it: a checksum or a constant prefix
-makes no difference.
+Suppose HAProxy copies `?room=` into a variable, and sticks on its checksum. A sticky rule of meshlb
+reads only the request itself, so the readers trace the key back to `ForeignKey("query", "room")`.
+The new key need not have the same value as the old one, as long as the same clients share it: a
+checksum or a constant prefix makes no difference.
+
+A key can have several possible sources, such as "this header, or else that cookie". Each becomes a
+sticky rule, and the pool tries its rules in order.
 """
 
 import re
@@ -16,7 +19,9 @@ from meshlb.foreign_config.notes import KNOWN_BY, NOT_STICKY, Notes, SourceText
 from meshlb.records import dataclass
 
 KEYS_MAX: Final = 8
-"""The most places that one key may come from; real files have three. Further ones get a note."""
+"""The most request parts that one key may come from; real files have three. Further ones get a
+note.
+"""
 
 WHOLE_VALUE: Final = NOT_STICKY + "the whole value is the key, so it must not change: see `regex`"
 IN_ORDER: Final = NOT_STICKY + "the first rule that finds a key is used, whatever the conditions"
@@ -33,24 +38,35 @@ _ANY_HOST: Final = "the host is no longer part of the key, so equal keys of all 
 _NO_PINS: Final = NOT_STICKY + "no rule pins a whole URL: write one for its path or a parameter"
 
 _OF_ONE_CLIENT: Final = ("jsessionid", "phpsessid")
+"""The URL parameters that hold the session id of a single client."""
 _PARAMETER: Final = re.compile(
     r"(?:[^=]*[^\w=\\/;-]|\\b)?(?P<name>[\w-]+)=(?P<value>\([^()]*\))[^=]*"
 )
+"""Matches a regular expression that extracts one query parameter, such as `[?&]room=([^&]+)`."""
 _BEFORE_QUERY: Final = re.compile(r"\^\(\[\^\\?\?\][*+]\)")
+"""Matches a regular expression that captures everything before the query: `^([^?]*)`."""
 _READS_QUERY: Final = re.compile(r"=|(?<![:|])\\\?(?![^\[]*\])")
+"""Finds signs that a regular expression looks at the query: a `=`, or a literal `?`."""
 _TOKEN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(\?P?<(?P<name>\w+)>|\(\??")
+"""Matches the opening of a group in a regular expression, and the escapes and character classes in
+which a `(` opens no group.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ForeignKey:
-    """A part of a request from which a key may come, such as one header or cookie.
+    """A part of a request from which the old proxy may take its key, such as a header or cookie.
 
     Attributes:
-        by: as in a rule, or `target` for the path with its query; empty if no rule can read it.
-        is_decoded: percent-encoding makes no difference.
-        is_altered: the text differs from that in the request, so its parts cannot be found there.
-        note: the advice on what a rule does differently.
-        prefixes: the bits that are kept of an IPv4 address, and perhaps of an IPv6 address.
+        by: the kind of part, as in the `by` of a sticky rule, or `target` for the path with its
+            query; empty if no rule can read it.
+        name: the name of the header, cookie or parameter.
+        regex: if not empty, only the first group of this expression is the key.
+        is_decoded: the old proxy decodes the key, so percent-encoding makes no difference.
+        is_altered: the old proxy has changed the text, so a regular expression that it applies
+            afterwards cannot be applied to the request itself.
+        note: advice for the user on what a sticky rule does differently; empty if there is none.
+        prefixes: the prefix length to which an IPv4 address is cut, and perhaps that for IPv6.
     """
 
     by: str
@@ -69,14 +85,15 @@ class ForeignKey:
 
     @property
     def hash_by(self) -> str:
-        """The `hash_by` of a pool that hashes this key; empty if it needs a rule."""
-        is_path = self.by == "url-path" and not self.regex
-        return "path" if is_path else "target" if self.by == "target" else ""
+        """The `hash_by` option of a pool that hashes this key; empty if it needs a sticky rule."""
+        if self.by == "url-path" and not self.regex:
+            return "path"
+        return "target" if self.by == "target" else ""
 
     @property
     def is_shared(self) -> bool:
-        """Whether many clients are likely to have the same key."""
-        if self.by in ("query", "path"):
+        """Whether many clients are likely to have the same key, such as the id of a chat room."""
+        if self.by in ("query", "path"):  # `path` is a path parameter, as in `;jsessionid=`.
             return self.name.lower() not in _OF_ONE_CLIENT
         return self.by == "url-path" or (self.by == "header" and self.is_decoded)
 
@@ -85,102 +102,138 @@ class ForeignKey:
         return self if self.note.startswith(NOT_STICKY) else replace(self, note=note)
 
     def caseless(self) -> "ForeignKey":
-        """Return the key without regard to case."""
-        if self.by == "target":
+        """Return the key for a value that the old proxy compares without regard to case."""
+        if self.by == "target":  # No sticky rule reads the whole URL.
             return self.noting(WHOLE_VALUE)
         return replace(self, ignore_case=self.by != "certificate")
 
     def narrowed(self, regex: str) -> "ForeignKey":
-        """Return the key for the first group of `regex`, which replaces the key's own."""
+        """Return the key for the first group of `regex`, which replaces the key's own `regex`.
+
+        If a sticky rule cannot apply the expression, the key stays as it is, but gets a note.
+        """
         key = self
-        if self.by == "target" and (found := _PARAMETER.fullmatch(regex)):
-            key = replace(self, by="query", name=found["name"], note="")
-            is_whole = re.fullmatch(r"\((?:\[\^[&#;]+\]|\.)[*+]\??\)", found["value"])
-            regex = "" if is_whole else f"^{found['value']}"
+        # No sticky rule reads the whole URL, so find out which part of it the expression reads.
+        if self.by == "target" and (parameter := _PARAMETER.fullmatch(regex)):
+            key = replace(self, by="query", name=parameter["name"], note="")
+            # A group such as `([^&]+)` or `(.*)` takes the whole value, and needs no expression.
+            is_whole_value = re.fullmatch(r"\((?:\[\^[&#;]+\]|\.)[*+]\??\)", parameter["value"])
+            regex = "" if is_whole_value else f"^{parameter['value']}"
         elif self == TARGET and _BEFORE_QUERY.match(regex):
             return PATH
         elif self.by == "target" and not (self.note or _READS_QUERY.search(regex)):
             key = replace(self, by="url-path")
+
         is_valid = not regex or fits("pool.*.sticky.*.regex", regex)
         if key.by not in ("header", "query", "url-path") or key.is_altered or not is_valid:
             return self.noting(WHOLE_VALUE)
         return replace(key, regex=regex)
 
     def captured(self, pattern: str, group: str) -> "ForeignKey":
-        """Return the key for one group of a `pattern` of PCRE, by its number or name."""
-        groups = [each for each in _TOKEN.finditer(pattern) if each[0] == "(" or each["name"]]
-        wanted = [each for n, each in enumerate(groups, 1) if group in (str(n), each["name"])]
+        """Return the key for one group of the PCRE `pattern`; `group` is its number or name."""
+        openings = [token for token in _TOKEN.finditer(pattern) if token[0] == "(" or token["name"]]
+        wanted = [
+            token
+            for number, token in enumerate(openings, 1)
+            if group in (str(number), token["name"])
+        ]
+        # A rule has only one expression. That of `HOST` just cuts off the port, so it may give way.
         if not wanted or self.regex not in ("", HOST.regex):
             return self.noting(WHOLE_VALUE)
-        for each in reversed(groups):
-            opening = "(" if each is wanted[0] else "(?:"
-            pattern = pattern[: each.start()] + opening + pattern[each.end() :]
+
+        # A rule uses the first group, so make all others non-capturing. Going from right to left
+        # keeps the offsets valid.
+        for token in reversed(openings):
+            opening = "(" if token is wanted[0] else "(?:"
+            pattern = pattern[: token.start()] + opening + pattern[token.end() :]
         if self.regex and pattern.endswith("$"):
+            # The pattern will now see the whole `Host` header, which may end with a port.
             pattern = pattern.removesuffix("$") + r"(?::\d+)?$"
         return self.narrowed(pattern)
 
     def rule(self, ttl: float | str) -> Options:
-        """Return the sticky rule, without `shared`."""
-        given = {"name": self.name, "regex": self.regex, "ignore_case": self.ignore_case}
-        given |= zip(("ipv4_prefix", "ipv6_prefix"), self.prefixes, strict=False)
-        return {"by": self.by, **{key: value for key, value in given.items() if value}, "ttl": ttl}
+        """Return the options of the sticky rule for this key, except for `shared`."""
+        options = {"name": self.name, "regex": self.regex, "ignore_case": self.ignore_case}
+        options |= zip(("ipv4_prefix", "ipv6_prefix"), self.prefixes, strict=False)
+        return {
+            "by": self.by,
+            **{key: value for key, value in options.items() if value},
+            "ttl": ttl,
+        }
 
 
 Keys = Sequence[ForeignKey]
-"""The request parts that a key may come from, in the order tried; empty for a constant."""
+"""The request parts that a key may come from, in the order tried; empty if the key is constant."""
 
 UNKNOWN: Final = ForeignKey("", note=KNOWN_BY)
+"""A key that no sticky rule can read."""
 PATH: Final = ForeignKey("url-path")
 TARGET: Final = ForeignKey("target")
+"""The path together with its query."""
 QUERY: Final = ForeignKey("target", note=_NO_PINS)
+"""The whole query string."""
 HOST: Final = ForeignKey("header", "host", "^([^:]+)", ignore_case=True)
 """The requested host in lower case, without its port."""
 
 
 def either(keys: Iterable[ForeignKey]) -> Keys:
-    """Return each of `keys` once, and at most `KEYS_MAX`."""
-    found = [*dict.fromkeys(keys)]
-    return found if len(found) <= KEYS_MAX else [*found[: KEYS_MAX - 1], UNKNOWN]
+    """Return the possible sources of one key, without duplicates.
+
+    If there are more than `KEYS_MAX`, the list is cut to that length, and ends with `UNKNOWN`.
+    """
+    distinct = [*dict.fromkeys(keys)]
+    return distinct if len(distinct) <= KEYS_MAX else [*distinct[: KEYS_MAX - 1], UNKNOWN]
 
 
 def overridden(old: Keys, new: Keys, *, if_found: bool | None) -> Keys:
-    """Return the keys of a variable that gets a `new` value under a condition.
+    """Return the keys of a variable that has `old` keys, and gets `new` ones under a condition.
 
-    `if_found` is True for "if a value is present", False for "if it is missing", otherwise None.
+    `if_found` says what the condition tests. True is "if a value is present", so the new keys go
+    first. False is "if the value is missing", so they go last. None is any other condition, which
+    sticky rules cannot express: the new keys go first, with a note.
     """
     if if_found is None and old and {*new} - {*old}:
-        new = [each.noting(IN_ORDER) for each in new]
+        new = [key.noting(IN_ORDER) for key in new]
     return either([*old, *new] if if_found is False else [*new, *old])
 
 
 def joined(parts: Sequence[Keys], *, has_text: bool = False) -> Keys:
-    """Return the keys for a text made of `parts`; `has_text` if it also has constant text.
+    """Return the keys for a text that is concatenated from `parts`, such as `$host$uri`.
 
-    A rule reads only one part, preferably the last. Clients with equal texts still stay together.
+    A sticky rule reads only one part of a request, so the last part is preferred. Clients with
+    equal texts still stay together. `has_text` says that the text also has constant pieces.
     """
-    parts = [each for each in parts if each]
+    parts = [part for part in parts if part]
     keys = [key for part in reversed(parts) for key in part]
     if parts[1:]:
-        others = [part for part in parts if not all(key.is_host for key in part)]
-        keys = [key for part in reversed(others) for key in part] or keys
+        # The host is used only if there is no other part.
+        non_host_parts = [part for part in parts if not all(key.is_host for key in part)]
+        keys = [key for part in reversed(non_host_parts) for key in part] or keys
         if any(key.by == "source-ip" for key in keys):
-            keys = [key for key in keys if key.by != "header"]  # Many have one `User-Agent`.
-        keys = [key.noting(_ONE_PART if others[1:] else _ANY_HOST) for key in keys]
+            # The address tells clients apart better than a header such as `User-Agent` does.
+            keys = [key for key in keys if key.by != "header"]
+        keys = [key.noting(_ONE_PART if non_host_parts[1:] else _ANY_HOST) for key in keys]
     return either(replace(key, is_altered=True) if has_text or parts[1:] else key for key in keys)
 
 
 def rules_for(
-    keys: Keys, ttl: float, line: SourceText, notes: Notes, earlier: Sequence[Options]
+    keys: Keys, ttl: float, line: SourceText, notes: Notes, earlier_rules: Sequence[Options]
 ) -> list[Options]:
-    """Return the rules that pin `keys` after the `earlier` ones, and add notes on their `line`."""
+    """Return the sticky rules for `keys`, and add notes about their `line` of the old file.
+
+    `earlier_rules` are the rules that the pool tries before these.
+    """
     rules = []
-    has_cookie = any(rule["by"] == "cookie" for rule in earlier)
-    ordered = sorted(keys, key=lambda key: key.by == "source-ip")  # Every client has an address.
+    has_cookie = any(rule["by"] == "cookie" for rule in earlier_rules)
+    # Every client has an address, so rules after `source-ip` would never be used.
+    ordered = sorted(keys, key=lambda key: key.by == "source-ip")
     if ordered != [*keys]:
         notes.about(line, IN_ORDER)
     for key in ordered or [UNKNOWN]:
-        if note := _NO_PINS if key.by == "target" else key.note:
+        note = _NO_PINS if key.by == "target" else key.note
+        if note:
             notes.about(line, note)
+        # Behind a cookie rule, the clients of a shared key would each follow their own cookie.
         if key.is_shared and not has_cookie:
             notes.about(line, SHARED)
             rules.append({**key.rule(ttl), "shared": True})
@@ -196,10 +249,14 @@ def rules_for(
 def hash_url(
     pool: PoolDraft, keys: Keys, line: SourceText, notes: Notes, rules: Sequence[Options]
 ) -> bool:
-    """Carry over a hash of the URL, next to the pool's `rules`; return False for other `keys`."""
+    """Convert balancing by a hash of the URL; return False if `keys` are not just the URL or path.
+
+    `rules` are the sticky rules that the pool already has.
+    """
     if len(keys) != 1 or not keys[0].hash_by:
         return False
     if any(rule["by"] == "url-path" for rule in rules):
+        # Rendezvous hashing then uses the key of that rule; `hash_by` is for pools without rules.
         pool.options["balance"] = "rendezvous"
     elif rules:
         notes.unsticks(line, "a pool with `sticky` rules cannot also hash the URL")

@@ -1,6 +1,7 @@
-"""Reads the files of other proxies as text, and recognises for which proxy they are.
+"""Reads the files of other proxies as text, and detects which proxy they were written for.
 
-Only regular files and standard input are read, because an `include` can name anything.
+Only regular files and standard input are read, because an `include` can name anything, such as a
+pipe or a device.
 """
 
 import codecs
@@ -18,14 +19,16 @@ FILE_BYTES_MAX: Final = 32 << 20
 """The largest file that is read. Ten thousand Ingress objects have some twenty million bytes."""
 
 TEXT_SHOWN_MAX: Final = 100
+"""The most characters of the imported file that a message quotes."""
+
 LINE_SHOWN_MAX: Final = 5_000
-"""The longest quoted text, and the longest line of an error, which has the name of a file."""
+"""The most characters in a line of an error message, which has to hold the name of a file."""
 
 STDIN: Final = Path("-")
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # It begins like the mark of UTF-16.
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # Must precede UTF-16, whose mark it begins with.
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -42,11 +45,11 @@ class SourceKind(enum.StrEnum):
     SQUID = "squid"
 
 
-def printable(text: str, most: int = TEXT_SHOWN_MAX) -> str:
-    """Return `text` as one short line without control characters."""
-    shown = "".join(letter if letter.isprintable() else " " for letter in text)
-    shown = " ".join(shown.split())
-    return shown if len(shown) <= most else shown[: most - 1] + "…"
+def printable(text: str, length_max: int = TEXT_SHOWN_MAX) -> str:
+    """Return `text` as one line of at most `length_max` characters, without control characters."""
+    cleaned = "".join(character if character.isprintable() else " " for character in text)
+    cleaned = " ".join(cleaned.split())
+    return cleaned if len(cleaned) <= length_max else cleaned[: length_max - 1] + "…"
 
 
 class UnreadableError(MeshlbError):
@@ -68,12 +71,14 @@ class SourceLine:
 
 
 def copies_of(name: str, directory: Path) -> Iterator[Path]:
-    """Return where to look in `directory` for a file that a copied configuration names.
+    """Return the paths in `directory` at which a copy of the file `name` may be.
 
-    For `/config/nginx/proxy.conf` these are `nginx/proxy.conf` and `proxy.conf`.
+    A configuration that was copied from another machine still has that machine's absolute paths.
+    For `/config/nginx/proxy.conf` the candidates are `nginx/proxy.conf` and `proxy.conf`. A
+    relative name has no candidates.
     """
     path = Path(name)
-    parts = path.parts[2:] if path.is_absolute() else ()
+    parts = path.parts[2:] if path.is_absolute() else ()  # Skip the root and the top folder.
     return (directory.joinpath(*parts[n:]) for n in range(len(parts)))
 
 
@@ -102,22 +107,25 @@ def read_text(path: Path) -> str:
 
 
 def _decoded(content: bytes) -> str:
-    """Return the text by its byte order mark, or else as UTF-8.
+    """Decode a file according to its byte order mark, or else as UTF-16, UTF-8 or Windows-1252.
 
-    A file that is neither is older than UTF-8. It has letters beyond ASCII only in comments, so any
-    single-byte encoding reads the rest. PowerShell writes UTF-16 with `>`.
+    UTF-16 occurs because PowerShell writes it with `>`.
     """
     for mark, encoding in _MARKS:
         if content.startswith(mark):
             return content[len(mark) :].decode(encoding, errors="replace")
+    # Without a mark, UTF-16 shows by the zero byte that it has in each ASCII character.
     if b"\0" in content[:4]:
         return content.decode("utf-16-be" if content[:1] == b"\0" else "utf-16-le", "replace")
     try:
         return content.decode()
     except UnicodeDecodeError:
+        # The file predates UTF-8. Such files have non-ASCII letters only in comments, so any
+        # single-byte encoding reads the rest correctly.
         return content.decode("cp1252", errors="replace")
 
 
+# Lines that are typical of each kind of file.
 _OBJECT: Final = re.compile(r"""^[ \t{-]*["']?(?:apiVersion|kind)["']?[ \t]*:""", re.MULTILINE)
 _VIRTUAL: Final = re.compile(
     r"^[ \t]*(?:vrrp_(?:instance|script|sync_group)|virtual_server(?:_group)?)[ \t]+[^\s;]",
@@ -134,7 +142,7 @@ _DIRECTIVE: Final = re.compile(r"^[^#\n]*;[ \t}]*(?:#.*)?$", re.MULTILINE)
 
 
 def kind_of(text: str) -> SourceKind | None:
-    """Return the proxy for which a text was written; None if its content does not tell."""
+    """Return the proxy for which a text was written; None if it has no typical line."""
     if _OBJECT.search(text):
         return SourceKind.INGRESS
     if _VIRTUAL.search(text):

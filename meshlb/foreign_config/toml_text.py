@@ -1,4 +1,4 @@
-"""Writes a draft as the text of a configuration file.
+"""Writes a draft as the text of a meshlb configuration file, in TOML.
 
 The schema determines the order of the options, their units and ranges, and the defaults, which are
 left out. Text from the old file is escaped, so it cannot break out of a string or comment.
@@ -30,8 +30,8 @@ def written(draft: Draft, *, source: str) -> str:
         + "".join(f"# There: {line}\n" for line in of_cluster(draft))
         + "".join(f"# {line}\n" for line in draft.notes.urgent())
     ]
-    blocks += ["".join(f"{line}\n" for line in _listener(each)) for each in draft.listeners]
-    blocks += ["".join(f"{line}\n" for line in _pool(each)) for each in draft.pools.values()]
+    blocks += ["".join(f"{line}\n" for line in _listener(listener)) for listener in draft.listeners]
+    blocks += ["".join(f"{line}\n" for line in _pool(pool)) for pool in draft.pools.values()]
     return "\n".join(blocks)
 
 
@@ -44,24 +44,31 @@ def of_cluster(draft: Draft) -> Iterator[str]:
 
 
 def _listener(listener: ListenerDraft) -> Iterator[str]:
+    """Yield the lines of a `[[listener]]` table, commented out if a file for it is missing."""
     options = {"name": listener.name, "bind": str(listener.bind), **listener.options}
     if listener.routes:
         options["routes"] = listener.routes
     yield _from(listener)
     if listener.waits_for:
         yield f"# This listener needs {listener.waits_for}: then remove the `#` from these lines."
-    closing = []
+
+    # A listener without routes fails closed by listing every address in `not_from`.
+    refusal_lines = []
     if listener.closed_by:
-        others = [f"    {_string(each)}," for each in options.pop("not_from", ())]
+        own_networks = [f"    {_string(network)}," for network in options.pop("not_from", ())]
         everybody = [_how_to_open(listener.closed_by), '    "0.0.0.0/0", "::/0",']
-        closing = ["not_from = [", *everybody, *others, "]"]
-    for line in ("[[listener]]", *_lines(ListenerSettings, options), *closing):
+        refusal_lines = ["not_from = [", *everybody, *own_networks, "]"]
+
+    for line in ("[[listener]]", *_lines(ListenerSettings, options), *refusal_lines):
         yield f"# {line}" if listener.waits_for else line
 
 
-def _how_to_open(rules: Sequence[SourceLine]) -> str:
-    lines = ", ".join(f"{Path(each.file).name}:{each.line}" for each in sorted(set(rules)))
-    return f"    # CLOSED NOW: replace the rule of {printable(lines)}, then remove the next line."
+def _how_to_open(rule_lines: Sequence[SourceLine]) -> str:
+    """Return the comment above a refusal that stands in for lost access rules."""
+    positions = ", ".join(f"{Path(rule.file).name}:{rule.line}" for rule in sorted(set(rule_lines)))
+    return (
+        f"    # CLOSED NOW: replace the rule of {printable(positions)}, then remove the next line."
+    )
 
 
 def _pool(pool: PoolDraft) -> Iterator[str]:
@@ -77,8 +84,9 @@ def _pool(pool: PoolDraft) -> Iterator[str]:
 
 
 def _from(item: ListenerDraft | PoolDraft) -> str:
-    place = item.place
-    return f"# {printable(item.title)} ({printable(Path(place.file).name)}, line {place.line})"
+    """Return the comment that says which line of the old file a listener or pool comes from."""
+    origin = item.place
+    return f"# {printable(item.title)} ({printable(Path(origin.file).name)}, line {origin.line})"
 
 
 def _lines(table: type[Table], options: Mapping[str, Any]) -> Iterator[str]:
@@ -87,6 +95,8 @@ def _lines(table: type[Table], options: Mapping[str, Any]) -> Iterator[str]:
         if isinstance(value, list) and value and isinstance(value[0], Row):
             yield f"{key} = ["
             title = ""
+            # Consecutive rows with the same title share one comment. If a row without a title
+            # follows, an empty line ends that group.
             for row in value:
                 if row.closed_by:
                     yield _how_to_open(row.closed_by)
@@ -100,7 +110,11 @@ def _lines(table: type[Table], options: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _in_order(table: type[Table], options: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the key, kind and value of each option that differs from its default, in order."""
+    """Yield the key, kind and value of each option that differs from its default.
+
+    The order is that of the schema. The kind is a `ValueKind`, which parses and formats the value,
+    or the `Table` class of a nested table.
+    """
     unknown = set(options) - set(paths.known_keys(table))
     assert not unknown, f"{table.__name__} has no {unknown}"
     for name, field in table.model_fields.items():
@@ -113,11 +127,11 @@ def _in_order(table: type[Table], options: Mapping[str, Any]) -> Iterator[tuple[
             value = list(value)  # Header fields that are removed have no value.
         default = field.get_default(call_default_factory=True)
         if isinstance(default, Table) and not any(_in_order(type(default), value)):
-            continue
-        is_plain = isinstance(kind, ValueKind) and not paths.is_many(field)
+            continue  # The nested table has only default values.
+        is_scalar = isinstance(kind, ValueKind) and not paths.is_many(field)
         # A pool of UDP listeners must state the protocol of its check, even the default one.
         must_be_stated = field is HealthSettings.model_fields["protocol"]
-        if is_plain and not must_be_stated and default not in (None, PydanticUndefined):
+        if is_scalar and not must_be_stated and default not in (None, PydanticUndefined):
             assert isinstance(kind, ValueKind)
             if _value(kind, value) == kind.show(default):
                 continue
@@ -125,20 +139,24 @@ def _in_order(table: type[Table], options: Mapping[str, Any]) -> Iterator[tuple[
 
 
 def _value(kind: Any, value: Any) -> str:
+    """Return `value` as TOML; `kind` is its `ValueKind` or `Table` class in the schema, or None."""
     match value:
         case list() | tuple():
-            return f"[{', '.join(_value(kind, each) for each in value)}]"
-        case Mapping() if isinstance(kind, type):
-            pairs = [f"{key} = {_value(at, each)}" for key, at, each in _in_order(kind, value)]
+            return f"[{', '.join(_value(kind, item) for item in value)}]"
+        case Mapping() if isinstance(kind, type):  # A nested table of the schema.
+            pairs = [
+                f"{key} = {_value(item_kind, item)}"
+                for key, item_kind, item in _in_order(kind, value)
+            ]
             return f"{{ {', '.join(pairs)} }}" if pairs else "{}"
-        case Mapping():
+        case Mapping():  # A table with arbitrary keys, such as header names.
             pairs = [f"{_key(key)} = {_value(kind, value[key])}" for key in value]
             return f"{{ {', '.join(pairs)} }}"
         case bool():
             return str(value).lower()
         case int() | float() if isinstance(kind, ValueKind) and kind.between is not None:
-            least, most = kind.between
-            return kind.show(min(max(value, least), most))
+            minimum, maximum = kind.between
+            return kind.show(min(max(value, minimum), maximum))
         case int():
             return str(value)
         case _:
@@ -150,16 +168,16 @@ def _key(text: str) -> str:
 
 
 def _string(text: str) -> str:
-    """Return a string of TOML, with escapes for unprintable characters."""
+    """Return `text` as a TOML string, with escapes for unprintable characters."""
     if "\\" in text and "'" not in text and text.isprintable():
-        return f"'{text}'"  # Regular expressions are easier to read so.
+        return f"'{text}'"  # A literal string keeps regular expressions readable.
     return '"' + "".join(map(_character, text)) + '"'
 
 
-def _character(letter: str) -> str:
-    if letter in _ESCAPES:
-        return _ESCAPES[letter]
-    if letter.isprintable():
-        return letter
+def _character(character: str) -> str:
+    if character in _ESCAPES:
+        return _ESCAPES[character]
+    if character.isprintable():
+        return character
     # Half of a surrogate pair is not a character, and TOML has no escape for it.
-    return "\ufffd" if "\ud800" <= letter <= "\udfff" else f"\\U{ord(letter):08x}"
+    return "\ufffd" if "\ud800" <= character <= "\udfff" else f"\\U{ord(character):08x}"

@@ -1,1 +1,1 @@
-"""Turns the rules of any other proxy into routes."""
+"""Helpers with which the readers turn the rules of other proxies into meshlb's routes."""

@@ -1,6 +1,7 @@
-"""Converts what nginx and HAProxy read from a client's certificate.
+"""Converts what nginx and HAProxy read from a client's TLS certificate.
 
-Applications compare these values, so only those that meshlb formats identically are listed.
+Applications compare these values, so a field is converted only if meshlb formats it exactly as the
+old proxy did.
 """
 
 import re
@@ -18,7 +19,7 @@ OF_NGINX: Final = {
     "ssl_client_fingerprint": "sha1",
     "ssl_client_escaped_cert": "pem",
 }
-"""The name in `ClientIdentity` for each variable."""
+"""The field of meshlb's `ClientIdentity` for each variable of nginx."""
 
 OF_HAPROXY: Final = {
     "ssl_c_s_dn(cn)": "common_name",
@@ -29,29 +30,34 @@ OF_HAPROXY: Final = {
     "ssl_c_der,sha2(256),hex,lower": "fingerprint",
     "ssl_c_der,base64": "base64",
 }
-"""The name in `ClientIdentity` for each HAProxy sample with its converters, in lower case."""
+"""The field of `ClientIdentity` for each HAProxy sample with its converters, in lower case."""
 
 HAS_CERTIFICATE: Final = one_of([Criterion("certificate", "SUCCESS", "verify")])
 
 
 def equal_to(name: str, text: str, *, ignores_case: bool = False) -> Condition | None:
-    """Return the condition that the certificate's field `name` equals `text`; see `matching`."""
+    """Return the condition that the certificate's field `name` equals `text`.
+
+    Returns None if a route cannot test that.
+    """
     if name == "verify" and text == "SUCCESS":
         return HAS_CERTIFICATE
-    exact = re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text)
-    return matching(name, f"^{exact}$", ignores_case=ignores_case)
+    escaped = re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text)
+    return matching(name, f"^{escaped}$", ignores_case=ignores_case)
 
 
 def matching(name: str, pattern: str, *, ignores_case: bool = False) -> Condition | None:
-    """Return the condition that the field `name` matches `pattern`; None if it is untestable.
+    """Return the condition that the field `name` matches `pattern`; None if a route cannot test it.
 
     Raises:
         ExpressionError: RE2 does not accept the pattern.
     """
     if name not in MATCHED or not pattern.isprintable():
         return None
-    pattern = "(?i)" * ignores_case + pattern
-    found = one_of([Criterion("certificate_regex", pattern, name)])
-    if expression_of(pattern).matches(b""):  # nginx treats a missing field as empty.
-        return any_of([found, negated(one_of([Criterion("certificate", "*", name)]))])
-    return found
+    if ignores_case:
+        pattern = "(?i)" + pattern
+    field_matches = one_of([Criterion("certificate_regex", pattern, name)])
+    # nginx treats a missing field as empty, so such a pattern also matches a client without it.
+    if expression_of(pattern).matches(b""):
+        return any_of([field_matches, negated(one_of([Criterion("certificate", "*", name)]))])
+    return field_matches

@@ -1,8 +1,12 @@
 """Expresses the conditions of other proxies as what a route of meshlb can match.
 
 Conditions are in disjunctive normal form: a `Condition` is an OR of cases, and a `Case` is an AND
-of criteria. Each case becomes a route, so "host a, and path /x or /y" becomes two routes. Cases
-that no request can match, such as "host a and host b", are dropped.
+of criteria, each of which tests one property of a request. Each case becomes a route, so "host a,
+and path /x or /y" becomes two routes. Cases that no request can match, such as "host a and host b",
+are dropped.
+
+A route's path is exact, a prefix (`/api`, `/api*`), or a pattern with a `*` before its end
+(`*.php`). Only patterns ignore upper and lower case.
 """
 
 import ipaddress
@@ -27,10 +31,11 @@ NAMED_VALUES: Final = (
     *("header_regex", "cookie_regex", "query_regex"),
     *("certificate", "certificate_regex"),
 )
-"""Options that match a named part of a request by its value."""
+"""The options of a route that match a named part of a request, such as a header, by its value."""
 
 
 _ORDER: Final = ("host", "host_regex", "path", "path_regex", "from", "method", *NAMED_VALUES)
+"""The order of the criteria within a case, by their option; other options go last."""
 
 
 class TooManyCasesError(ValueError):
@@ -48,8 +53,8 @@ class Criterion:
         name: the name of the header, cookie or query parameter.
         is_exact: whether `value` is the whole path rather than a prefix.
         holds: False if the request must not have the property.
-        counterexample: the path in other upper or lower case, for which the route and the original
-            condition differ.
+        counterexample: if only one of the route and the old proxy's test ignores capitals, a path
+            on which they disagree, such as `/ADMIN` for `/admin`; otherwise empty.
     """
 
     option: str
@@ -61,7 +66,9 @@ class Criterion:
 
 
 Case = frozenset[Criterion]
+"""An AND of criteria; the empty set matches every request."""
 Condition = tuple[Case, ...]
+"""An OR of cases; the empty tuple matches no request."""
 
 ALWAYS: Final[Condition] = (frozenset(),)
 NEVER: Final[Condition] = ()
@@ -69,13 +76,13 @@ NEVER: Final[Condition] = ()
 
 def one_of(criteria: Iterable[Criterion]) -> Condition:
     """Return the condition that at least one of `criteria` holds."""
-    return tuple(frozenset([each]) for each in dict.fromkeys(criteria))
+    return tuple(frozenset([criterion]) for criterion in dict.fromkeys(criteria))
 
 
 def any_of(conditions: Iterable[Condition]) -> Condition:
     """Return the condition that at least one of `conditions` holds."""
-    found = tuple(dict.fromkeys(case for condition in conditions for case in condition))
-    return ALWAYS if frozenset() in found else found
+    cases = tuple(dict.fromkeys(case for condition in conditions for case in condition))
+    return ALWAYS if frozenset() in cases else cases
 
 
 def all_of(conditions: Iterable[Condition]) -> Condition:
@@ -84,29 +91,35 @@ def all_of(conditions: Iterable[Condition]) -> Condition:
     Raises:
         TooManyCasesError: the result has too many cases.
     """
-    found = ALWAYS
+    result = ALWAYS
     for condition in conditions:
-        cases = (both for case in found for other in condition for both in joined(case, other))
-        found = tuple(dict.fromkeys(cases))
-        if len(found) > CASES_MAX:
+        cases = (
+            combined for case in result for other in condition for combined in joined(case, other)
+        )
+        result = tuple(dict.fromkeys(cases))
+        if len(result) > CASES_MAX:
             raise TooManyCasesError
-    return found
+    return result
 
 
 def negated(condition: Condition) -> Condition:
     """Return the condition that `condition` does not hold."""
+    # By De Morgan's laws: in each case, at least one criterion has to fail.
     return all_of(
-        tuple(frozenset([replace(each, holds=not each.holds)]) for each in in_order(case))
+        tuple(
+            frozenset([replace(criterion, holds=not criterion.holds)])
+            for criterion in in_order(case)
+        )
         for case in condition
     )
 
 
 def joined(case: Case, other: Case) -> list[Case]:
     """Return the cases for requests that match both `case` and `other`; empty if none can."""
-    found = [case]
+    cases = [case]
     for criterion in in_order(other):
-        found = [each for known in found for each in _intersection(known, criterion)]
-    return found
+        cases = [narrowed for partial in cases for narrowed in _intersection(partial, criterion)]
+    return cases
 
 
 def _intersection(case: Case, new: Criterion) -> Iterator[Case]:
@@ -115,77 +128,88 @@ def _intersection(case: Case, new: Criterion) -> Iterator[Case]:
     `new` is merged with a criterion on the same subject where possible: the prefixes `/a` and
     `/a/b` give `/a/b`. A contradiction yields nothing, and two globs may yield several cases.
     """
-    for known in in_order(case):
-        for plain, expression in ((known, new), (new, known)):
-            is_matched = _is_matched(plain, expression)
-            if is_matched is None:
+    for existing in in_order(case):
+        # A plain host or path may settle a regular expression for it, whichever of them is new.
+        for plain, regex in ((existing, new), (new, existing)):
+            regex_matches = _is_matched(plain, regex)
+            if regex_matches is None:
                 continue
-            if is_matched == expression.holds:  # The expression adds nothing.
-                yield from [case] if plain is known else _intersection(case - {known}, new)
+            if regex_matches == regex.holds:  # The expression adds nothing; else it contradicts.
+                yield from [case] if plain is existing else _intersection(case - {existing}, new)
             return
-        if (known.option, known.name) != (new.option, new.name):
-            continue
-        if replace(known, holds=new.holds) == new:
-            if known.holds == new.holds:
+
+        if (existing.option, existing.name) != (new.option, new.name):
+            continue  # They test different things.
+        if replace(existing, holds=new.holds) == new:  # It is the same test, or its negation.
+            if existing.holds == new.holds:
                 yield case
             return
-        relate = _RELATED.get(new.option)
-        if relate is None or not (known.holds or new.holds):
-            continue
-        if known.holds and new.holds:
-            left: Sequence[Criterion] | None = relate(known, new)
+
+        intersect = _RELATED.get(new.option)
+        if intersect is None or not (existing.holds or new.holds):
+            continue  # Other options, and two negations, are not merged.
+        if existing.holds and new.holds:
+            merged: Sequence[Criterion] | None = intersect(existing, new)
         else:
-            left = _remainder(*((known, new) if known.holds else (new, known)))
-        if left is not None:
-            for each in left:
-                yield from _intersection(case - {known}, each)
+            merged = _remainder(*((existing, new) if existing.holds else (new, existing)))
+        if merged is not None:
+            for criterion in merged:
+                yield from _intersection(case - {existing}, criterion)
             return
     yield case | {new}
 
 
-def _is_matched(plain: Criterion, expression: Criterion) -> bool | None:
-    """Return True if `expression` matches all that `plain` does, False if nothing, else None."""
-    if not plain.holds or expression.option != f"{plain.option}_regex":
+def _is_matched(plain: Criterion, regex: Criterion) -> bool | None:
+    """Return whether the `regex` criterion matches the requests for a `plain` host or path.
+
+    True means that it matches all of them, and False that it matches none. None means that this is
+    not known, or that the two are not a plain criterion and an expression for the same option.
+    """
+    if not plain.holds or regex.option != f"{plain.option}_regex":
         return None
     if plain.option == "host" and "*" not in plain.value:
-        return host_expression_of(expression.value).matches(plain.value.encode())
+        return host_expression_of(regex.value).matches(plain.value.encode())
     if plain.option != "path":
         return None
-    compiled = path_expression_of(expression.value)
+    compiled = path_expression_of(regex.value)
     path = plain.value.encode(errors="replace")
     if plain.is_exact:
         return compiled.groups_in(compared_path(path)) is not None
-    begun = re.split(rb"[*%]", path.lower().rstrip(b"/"))[0]
-    is_apart = not (begun.startswith(compiled.beginning) or compiled.beginning.startswith(begun))
-    return False if is_apart else None
+    # A prefix or a pattern stands for many paths, so only the literal beginnings are compared.
+    literal_start = re.split(rb"[*%]", path.lower().rstrip(b"/"))[0]
+    are_disjoint = not (
+        literal_start.startswith(compiled.beginning) or compiled.beginning.startswith(literal_start)
+    )
+    return False if are_disjoint else None
 
 
-def _remainder(asked: Criterion, left_out: Criterion) -> Sequence[Criterion] | None:
-    """Return the criteria for what `asked` matches and `left_out` does not.
+def _remainder(asked: Criterion, excluded: Criterion) -> Sequence[Criterion] | None:
+    """Return the criteria for the requests that `asked` matches and `excluded` does not.
 
-    None means that one criterion cannot express it: the route needs both.
+    An empty list means that there are no such requests. None means that one criterion cannot
+    express it: the route needs both.
     """
     if asked.option == "method":
-        methods = tuple(each for each in asked.value if each not in left_out.value)
+        methods = tuple(method for method in asked.value if method not in excluded.value)
         return _with_values(asked, methods)
     if asked.option == "from":
-        networks = outside(asked.value, left_out.value)
-        if common(networks, left_out.value):
+        networks = outside(asked.value, excluded.value)
+        if common(networks, excluded.value):  # An excluded network is part of a remaining one.
             return None
         return _with_values(asked, networks)
-    if covers(left_out, asked):
-        # A path in other upper or lower case may still match, and not be left out.
-        is_left = asked.is_exact and asked.counterexample and left_out.counterexample
-        return (
-            [replace(asked, value=asked.counterexample, counterexample=asked.value)]
-            if is_left
-            else []
-        )
-    return None if _RELATED[asked.option](asked, left_out) else [asked]
+
+    # The option is a host or a path.
+    if covers(excluded, asked):
+        # The path with other capitals may still match the one, and not be excluded by the other.
+        if asked.is_exact and asked.counterexample and excluded.counterexample:
+            return [replace(asked, value=asked.counterexample, counterexample=asked.value)]
+        return []
+    overlap = _RELATED[asked.option](asked, excluded)
+    return None if overlap else [asked]
 
 
 def _with_values(criterion: Criterion, values: Sequence[str]) -> list[Criterion]:
-    """Return the criterion with these networks or methods; without any it matches no request."""
+    """Return a list with the criterion for these networks or methods; empty if there are none."""
     return [replace(criterion, value=tuple(values))] if values else []
 
 
@@ -198,13 +222,14 @@ def covers(one: Criterion, other: Criterion) -> bool:
         and not _ignores_case(one)
         and other.value.lower() != (other.value.upper())
     ):
-        return False
-    is_whole = other.is_exact or "*" in other.value
-    return _has_path(one, _sample_path(other)) and (is_whole or _has_path(one, other.value))
+        return False  # `other` has letters, and also matches them in the other case.
+    # A prefix such as `/a` matches the path `/a` in addition to those like its sample `/a/…`.
+    sample_suffices = other.is_exact or "*" in other.value
+    return _has_path(one, _sample_path(other)) and (sample_suffices or _has_path(one, other.value))
 
 
 def _has_host(pattern: str, host: str) -> bool:
-    if pattern.startswith("**."):
+    if pattern.startswith("**."):  # It matches subdomains at any depth.
         return host.endswith(pattern[2:])
     if "*" in pattern:
         return path_patterns.matches(path_patterns.pieces_of(pattern.encode()), host.encode())
@@ -216,65 +241,76 @@ def _ignores_case(path: Criterion) -> bool:
 
 
 def _has_path(criterion: Criterion, path: str) -> bool:
-    text = criterion.value
+    route_path = criterion.value
     if criterion.is_exact:
-        return bool(path == text)
-    if is_pattern(text):
-        return path_globs.takes(text, path)
-    if text.endswith("*"):
-        return path.startswith(text[:-1])
-    return f"{path}/".startswith(f"{text.rstrip('/')}/")
+        return bool(path == route_path)
+    if is_pattern(route_path):
+        return path_globs.takes(route_path, path)
+    if route_path.endswith("*"):
+        return path.startswith(route_path[:-1])
+    return f"{path}/".startswith(f"{route_path.rstrip('/')}/")
 
 
 def _sample_path(criterion: Criterion) -> str:
-    """Return a path that stands for all that `criterion` matches, to test others against."""
-    text = criterion.value
+    """Return a path that stands for all that `criterion` matches, such as `/a/…` for `/a`.
+
+    It is what other criteria are tested against, to see whether they cover this one.
+    """
+    route_path = criterion.value
     if criterion.is_exact:
-        return str(text)
-    return path_globs.sample_of(text if "*" in text else f"{text.rstrip('/')}/*")
+        return str(route_path)
+    return path_globs.sample_of(route_path if "*" in route_path else f"{route_path.rstrip('/')}/*")
 
 
 def _common_hosts(one: Criterion, other: Criterion) -> list[Criterion]:
+    """Return the criteria for the hosts that both `one` and `other` match."""
     if covers(one, other):
         return [other]
     if covers(other, one):
         return [one]
     if "*" not in one.value or "*" not in other.value:
         return []
-    globs = [each.value.replace("**.", "*.") for each in (one, other)]
-    return [replace(one, value=re.sub(r"\*+", "*", each)) for each in path_globs.common(*globs)]
+    globs = [host.value.replace("**.", "*.") for host in (one, other)]
+    return [replace(one, value=re.sub(r"\*+", "*", glob)) for glob in path_globs.common(*globs)]
 
 
 def _common_paths(one: Criterion, other: Criterion) -> list[Criterion]:
+    """Return the criteria for the paths that both `one` and `other` match."""
     if covers(one, other):
         return [other]
     if covers(other, one):
         return [one]
+    # Neither covers the other, so they can overlap only if one is a pattern, and neither is exact.
     if one.is_exact or other.is_exact or not (_ignores_case(one) or _ignores_case(other)):
         return []
-    found = {
+    common_globs = {
         glob
         for first in _globs(one)
         for second in _globs(other)
         for glob in path_globs.common(first, second)
     }
+
+    # A prefix with capitals becomes part of a pattern, which also matches it in lower case.
     counterexample = one.counterexample or other.counterexample
-    for each in (one, other):
-        if not _ignores_case(each) and each.value != each.value.lower():
-            counterexample = _sample_path(each).lower()
+    for criterion in (one, other):
+        if not _ignores_case(criterion) and criterion.value != criterion.value.lower():
+            counterexample = _sample_path(criterion).lower()
+    # A result without `*` is an exact path, which no longer matches in upper case.
     return [
-        replace(one, value=each, counterexample=counterexample)
-        if "*" in each
-        else replace(one, value=each, is_exact=True, counterexample=_in_capitals(each))
-        for each in sorted(found)
+        replace(one, value=glob, counterexample=counterexample)
+        if "*" in glob
+        else replace(one, value=glob, is_exact=True, counterexample=_in_capitals(glob))
+        for glob in sorted(common_globs)
     ]
 
 
 def _in_capitals(path: str) -> str:
+    """Return `path` in upper case; empty if that makes no difference."""
     return path.upper() if path != path.upper() else ""
 
 
 def _globs(path: Criterion) -> list[str]:
+    """Return the globs for a path criterion that is not exact: `/a` and `/a/*` for `/a`."""
     text = path.value
     return [text] if "*" in text else [text, f"{text.rstrip('/')}/*"]
 
@@ -288,27 +324,31 @@ _RELATED: Final[dict[str, Callable[[Criterion, Criterion], list[Criterion]]]] = 
 """For each option, the function that intersects two of its criteria."""
 
 
-def options_of(case: Case, lead: Options | None = None) -> Options:
-    """Return a route's options: the conditions of `case`, plus the action in `lead`.
+def options_of(case: Case, action: Options | None = None) -> Options:
+    """Return a route's options: the conditions of `case`, plus the options in `action`.
 
-    A `path_regex` in `lead` supplies groups such as `{1}`, so other path tests go to `also`.
+    A route can test each part of a request once. Further tests of that part go to `also`, and
+    negated ones to `unless` or `not_from`. A `path_regex` in `action` supplies groups such as
+    `{1}`, so it is the route's own test of the path.
     """
     options: Options = {}
-    lead = lead or {}
-    own = [Criterion("path_regex", lead["path_regex"])] if "path_regex" in lead else []
-    tested: set[tuple[str, str]] = set()
-    for each in dict.fromkeys((*own, *in_order(case))):
-        subject = each.option.removesuffix("_regex"), each.name
-        if each.option == "from" and not each.holds:
-            options["not_from"] = sorted({*options.get("not_from", ()), *each.value})
-        elif each.holds and subject not in tested:
-            tested.add(subject)
-            _set_option(options, each)
+    action = action or {}
+    action_criteria = (
+        [Criterion("path_regex", action["path_regex"])] if "path_regex" in action else []
+    )
+    tested_parts: set[tuple[str, str]] = set()
+    for criterion in dict.fromkeys((*action_criteria, *in_order(case))):
+        part = criterion.option.removesuffix("_regex"), criterion.name
+        if criterion.option == "from" and not criterion.holds:
+            options["not_from"] = sorted({*options.get("not_from", ()), *criterion.value})
+        elif criterion.holds and part not in tested_parts:
+            tested_parts.add(part)
+            _set_option(options, criterion)
         else:
-            table: Options = {}
-            _set_option(table, each)
-            options.setdefault("also" if each.holds else "unless", []).append(table)
-    return options | lead
+            extra_test: Options = {}
+            _set_option(extra_test, criterion)
+            options.setdefault("also" if criterion.holds else "unless", []).append(extra_test)
+    return options | action
 
 
 def in_order(case: Case) -> Sequence[Criterion]:
@@ -317,11 +357,12 @@ def in_order(case: Case) -> Sequence[Criterion]:
 
 
 def _sort_key(criterion: Criterion) -> tuple[int, str, str, bool, bool]:
-    option = _ORDER.index(criterion.option) if criterion.option in _ORDER else len(_ORDER)
-    return option, criterion.name, str(criterion.value), criterion.holds, criterion.is_exact
+    rank = _ORDER.index(criterion.option) if criterion.option in _ORDER else len(_ORDER)
+    return rank, criterion.name, str(criterion.value), criterion.holds, criterion.is_exact
 
 
 def _set_option(options: Options, criterion: Criterion) -> None:
+    """Write `criterion` into `options` as a route's option, ignoring whether it is negated."""
     value = criterion.value
     if criterion.option in NAMED_VALUES:
         options.setdefault(criterion.option, {})[criterion.name] = value
@@ -340,37 +381,38 @@ def network(text: str) -> str | None:
     if re.fullmatch(r"[0-9A-Fa-f:.]+(?:/\d{1,3})?", text, re.ASCII) is None:
         return None
     try:
-        found = ipaddress.ip_network(text, strict=False)
+        parsed = ipaddress.ip_network(text, strict=False)
     except ValueError:
         return None
-    if isinstance(found, ipaddress.IPv6Network) and found.network_address.ipv4_mapped is not None:
+    if isinstance(parsed, ipaddress.IPv6Network) and parsed.network_address.ipv4_mapped is not None:
         return None  # Clients with such addresses are treated as IPv4.
-    return str(found) if "/" in text else text
+    return str(parsed) if "/" in text else text
 
 
-def common(some: Iterable[str], others: Iterable[str]) -> tuple[str, ...]:
-    """Return the networks of the addresses that are in both lists."""
-    both = [*_within(some, others), *_within(others, some)]
+def common(networks: Iterable[str], others: Iterable[str]) -> tuple[str, ...]:
+    """Return the networks whose addresses are in both lists of networks."""
+    both = [*_within(networks, others), *_within(others, networks)]
     return tuple(dict.fromkeys(both))
 
 
-def outside(some: Sequence[str], others: Iterable[str]) -> tuple[str, ...]:
-    """Return the networks in `some` that do not lie within one of `others`."""
-    hidden = set(_within(some, others))
-    return tuple(each for each in some if each not in hidden)
+def outside(networks: Sequence[str], others: Iterable[str]) -> tuple[str, ...]:
+    """Return those of `networks` that do not lie within one of `others`."""
+    covered = set(_within(networks, others))
+    return tuple(text for text in networks if text not in covered)
 
 
-def _within(some: Iterable[str], others: Iterable[str]) -> list[str]:
-    """Return the networks in `some` that lie within one of `others`."""
-    known = {ipaddress.ip_network(each) for each in others}
-    lengths = {each.prefixlen for each in known}
+def _within(networks: Iterable[str], others: Iterable[str]) -> list[str]:
+    """Return those of `networks` that lie within one of `others`."""
+    other_networks = {ipaddress.ip_network(other) for other in others}
+    prefix_lengths = {other.prefixlen for other in other_networks}
+    # One look-up for each prefix length replaces a comparison with each of the other networks.
     return [
         text
-        for text in some
-        for own in [ipaddress.ip_network(text)]
+        for text in networks
+        for parsed in [ipaddress.ip_network(text)]
         if any(
-            own.supernet(new_prefix=length) in known
-            for length in lengths
-            if length <= own.prefixlen
+            parsed.supernet(new_prefix=length) in other_networks
+            for length in prefix_lengths
+            if length <= parsed.prefixlen
         )
     ]

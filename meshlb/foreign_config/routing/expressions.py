@@ -23,83 +23,100 @@ WORDS_BYTES_MAX: Final = 200
 """The longest word list in a `(?!a|b)` that is expanded for RE2. A longer one becomes a note."""
 
 _EVERY_PATH: Final = re.compile(r"\^?/?|\^?/?(?:\.\*|\(\.\*\))\$?")
+"""Matches the expressions that match every path, such as `^/` and `^/(.*)$`."""
 _LETTER: Final = r"(?:[\w/~-]|\\[./_-])"
+"""One literal character of a path in an expression, with its escape if it has one."""
 _LOOKAHEAD: Final = re.compile(
     r"(?P<before>(?:\\.|[^\\(|])*)\(\?!(?P<excluded>(?:\\.|[^\\()]|\([^()]*\))*)\)(?P<after>.*)"
 )
+"""Splits an expression around a negative lookahead: `before(?!excluded)after`."""
 _is_fixed_beginning = re.compile(rf"\^{_LETTER}*", re.ASCII).fullmatch
 _are_words = re.compile(rf"{_LETTER}+(?:\|{_LETTER}+)*", re.ASCII).fullmatch
 _GROUP: Final = re.compile(r"\$(?:([1-9])|\{([1-9])\})")
+"""Matches a reference to a group in a template: `$1` or `${1}`."""
 _OPTIONAL_PORT: Final = re.compile(r"\((?:\?:)?:(?:[^()]|\(\[0-9\]\))*\)\?|\(\?:|\[[^]]*\]")
+r"""Matches the parts of a host expression in which a `:` does not demand a port: an optional group
+such as `(:\d+)?`, the opening `(?:`, and a character class.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PathExpression:
-    """An expression for paths.
+    """A regular expression for paths, converted from PCRE.
 
     Attributes:
-        text: the `path_regex`, with the same groups as the original.
-        where: the condition that the original matches.
+        text: the `path_regex` for a route, with the same groups as the original.
+        where: the condition under which the original matches. It also has the exceptions that a
+            lookahead made, which `text` may lack.
     """
 
     text: str
     where: Condition
 
     def filled(self, template: str) -> str:
-        """Return `template` with `{1}` for `$1`, and nothing for a group that does not exist."""
-        groups = path_expression_of(self.text).groups
+        """Return `template` with each `$1` written as `{1}`, as routes expect it.
 
-        def placeholder(found: re.Match[str]) -> str:
-            number = int(found[1] or found[2])
-            return f"{{{number}}}" if number <= groups else ""
+        A reference to a group that does not exist is removed.
+        """
+        group_count = path_expression_of(self.text).groups
+
+        def placeholder(reference: re.Match[str]) -> str:
+            number = int(reference[1] or reference[2])
+            return f"{{{number}}}" if number <= group_count else ""
 
         return _GROUP.sub(placeholder, template)
 
     def with_groups(self, options: Options) -> Options:
-        """Return `options` of a route, with the expression if they refer to its groups."""
-        text = options.get("rewrite") or options.get("redirect") or ""
-        return {**options, "path_regex": self.text} if re.search(r"\{\d\}", text) else options
+        """Return `options`, plus `path_regex` if their rewrite or redirect uses its groups."""
+        template = options.get("rewrite") or options.get("redirect") or ""
+        return {**options, "path_regex": self.text} if re.search(r"\{\d\}", template) else options
 
     def rewrite_to(self, template: str) -> Options | None:
         """Return the options that rewrite paths to `template`; None if a route cannot."""
         path = self.filled(template)
-        is_good = "$" not in path and fits("listener.*.routes.*.rewrite", path)
-        return self.with_groups({"rewrite": path}) if is_good else None
+        is_valid = "$" not in path and fits("listener.*.routes.*.rewrite", path)
+        return self.with_groups({"rewrite": path}) if is_valid else None
 
 
 def path_expression(text: str, *, ignores_case: bool = False) -> PathExpression | None:
-    """Return an expression of PCRE for paths; None if RE2 cannot express it."""
+    """Convert the PCRE expression `text` for paths; return None if RE2 cannot express it."""
     if text.startswith("(?i)"):
         text = text.removeprefix("(?i)")
         ignores_case = True
     if _EVERY_PATH.fullmatch(text):
         return PathExpression(text or "^", ALWAYS)
     text, excluded = _without_lookahead(text)
-    tests = [_flagged(each, ignores_case=ignores_case) for each in (text, *excluded)]
-    if not all(fits("listener.*.routes.*.path_regex", each) for each in tests):
+    regexes = [_flagged(regex, ignores_case=ignores_case) for regex in (text, *excluded)]
+    if not all(fits("listener.*.routes.*.path_regex", regex) for regex in regexes):
         return None
-    taken, *others = (one_of([Criterion("path_regex", each)]) for each in tests)
-    return PathExpression(tests[0], all_of([taken, *map(negated, others)]))
+    required, *exceptions = (one_of([Criterion("path_regex", regex)]) for regex in regexes)
+    return PathExpression(regexes[0], all_of([required, *map(negated, exceptions)]))
 
 
 def paths_of(text: str, *, ignores_case: bool = False) -> Condition | None:
     """Return the condition that an expression matches a path; None if RE2 cannot express it."""
-    found = path_expression(text, ignores_case=ignores_case)
-    return None if found is None else found.where
+    converted = path_expression(text, ignores_case=ignores_case)
+    return None if converted is None else converted.where
 
 
 def hosts_of(text: str) -> Condition | None:
-    """Return the condition that an expression matches a host; None also if it needs a port."""
+    """Return the condition that an expression matches the host.
+
+    Returns None if RE2 cannot express it, or if it demands a port, which routes do not match.
+    """
     if not fits("listener.*.routes.*.host_regex", text) or ":" in _OPTIONAL_PORT.sub("", text):
         return None
     return one_of([Criterion("host_regex", text)])
 
 
 def values_of(option: str, name: str, text: str, *, ignores_case: bool) -> Condition | None:
-    """Return the condition that an expression matches a `header`, a `cookie` or a `query` value."""
+    """Return the condition that an expression matches the value of the request part `name`.
+
+    `option` is `header`, `cookie` or `query`. Returns None if a route cannot test that.
+    """
     text = _flagged(text, ignores_case=ignores_case)
     if option == "query" and "%" in text:
-        return None  # Routes match the decoded value.
+        return None  # The expression expects percent-encoding, but routes match the decoded value.
     if not fits(f"listener.*.routes.*.{option}_regex", {name: text}):
         return None
     return one_of([Criterion(f"{option}_regex", text, name)])
@@ -120,36 +137,46 @@ def _flagged(text: str, *, ignores_case: bool) -> str:
 
 
 def _without_lookahead(text: str) -> tuple[str, list[str]]:
-    """Split an expression with one `(?!…)` into (expression without it, excluded expressions).
+    """Rewrite an expression that has one `(?!…)`; return it with the expressions to exclude.
 
-    An expression for which that would change the meaning is returned as it is.
+    If a rewrite would change its meaning, the expression is returned as it is, with nothing to
+    exclude.
     """
-    found = _LOOKAHEAD.fullmatch(text)
-    if found is None:
+    match = _LOOKAHEAD.fullmatch(text)
+    if match is None:
         return text, []
-    before, excluded, after = found.group("before", "excluded", "after")
+    before, excluded, after = match.group("before", "excluded", "after")
+    # With a top-level `|` after it, or a quantifier, the lookahead does not apply to every match.
     if "|" in re.sub(r"\\.|\([^()]*\)", "", after) or after.startswith(("?", "*", "+", "{")):
         return text, []
+
+    # After an anchored literal the lookahead has a fixed position, so it can become an exception.
     if _is_fixed_beginning(before):
         try:
-            groups = "()" * expression_of(excluded).groups
+            # Empty groups replace those of the lookahead, so that later groups keep their numbers.
+            empty_groups = "()" * expression_of(excluded).groups
         except ExpressionError:
             return text, []
-        return before + groups + after, [
+        return before + empty_groups + after, [
             before + (f"(?:{excluded})" if "|" in excluded else excluded)
         ]
+
+    # Elsewhere an exception would exclude too much: `/\.(?!well-known)` has to match
+    # `/.well-known/.git`. So spell out what may follow, if the lookahead is only a list of words.
     if after in ("", ".*", ".*$") and len(excluded) <= WORDS_BYTES_MAX and _are_words(excluded):
-        # `unless` would also exclude `/.well-known/.git` from `/\.(?!well-known)`.
         return before + _none_of(excluded.replace("\\", "").split("|")), []
     return text, []
 
 
 def _none_of(words: list[str]) -> str:
-    """Return an expression for the beginning of a text that begins with none of `words`."""
-    firsts = sorted({word[0] for word in words})
-    ways = ["$", f"[^{re.escape(''.join(firsts))}]"]
-    for first in firsts:
-        rests = [word[1:] for word in words if word[0] == first]
-        if all(rests):
-            ways.append(re.escape(first) + _none_of(rests))
-    return f"(?:{'|'.join(ways)})"
+    """Return an expression that matches the beginning of a text that begins with none of `words`.
+
+    For `ab` that is `(?:$|[^a]|a(?:$|[^b]))`.
+    """
+    first_letters = sorted({word[0] for word in words})
+    alternatives = ["$", f"[^{re.escape(''.join(first_letters))}]"]
+    for first in first_letters:
+        suffixes = [word[1:] for word in words if word[0] == first]
+        if all(suffixes):  # Otherwise a whole word has been matched.
+            alternatives.append(re.escape(first) + _none_of(suffixes))
+    return f"(?:{'|'.join(alternatives)})"

@@ -1,4 +1,8 @@
-"""Converts edits of header fields into the `headers` of a listener or a route."""
+"""Converts other proxies' edits of header fields into the `headers` of a listener or route.
+
+An action is a key of that `headers` table, such as `set_request` or `remove_response`. Where meshlb
+cannot make the same edit, the functions here supply the advice for a note to the user.
+"""
 
 import re
 from collections.abc import Mapping
@@ -51,20 +55,20 @@ _SENT_ANYWAY: Final = {
     "x-forwarded-host": r"\$(?:http_)?host(?::\$\w+)?",
     "x-forwarded-proto": r"\$scheme",
 }
-"""Fields that messages have anyway, with the values of nginx that mean the same."""
+"""The fields that meshlb sends anyway, with patterns for the nginx values that need no edit."""
 
 _BY_FRONT: Final = re.compile(
     r"(?:\$\{?http_|hdr(?:_ip)?\()(?:x_scheme|cf_|x_real_ip|true_client|\w*forwarded)|forwarded",
     re.ASCII | re.IGNORECASE,
 )
-"""Finds values of nginx and HAProxy that come from another proxy in front."""
+"""Finds nginx and HAProxy values that are read from a header of another proxy in front."""
 
 _CLIENT_BY_FRONT: Final = re.compile(
     r"(?:\$\{?http_|%\[(?:req\.)?f?hdr(?:_ip)?\()"
     r"(?:cf_connecting_ip|true_client_ip|x_(?:client_ip|forwarded_for|real_ip))(?:,_?\d+)?\W*",
     re.ASCII | re.IGNORECASE,
 )
-"""Matches such values if they are the address of the client."""
+"""Matches an nginx or HAProxy value that is the client's address from a proxy in front."""
 
 BY_NGINX: Final = {
     "proxy_set_header": "set_request",
@@ -86,6 +90,7 @@ _VARIABLES: Final = {
     "req_id": REQUEST_ID,
     **{variable: f"{{cert_{name}}}" for variable, name in OF_NGINX.items()},
 }
+"""The placeholder of meshlb, such as `{client}`, for each variable of nginx that has one."""
 
 _forbids_cache: Final = re.compile(r"no-store|no-cache|private|max-age=0\b", re.IGNORECASE).search
 _is_placeholder: Final = re.compile(IN_FIELDS.pattern).search
@@ -93,41 +98,42 @@ _SETTERS: Final = {"set_request": "remove_request", "set_response": "remove_resp
 
 
 def edit(options: Options, action: str, name: str, value: str = "") -> bool:
-    """Set or remove a field in the `headers` of a listener or a route.
+    """Set, add or remove a field in the `headers` of a listener's or a route's `options`.
 
     `action` is a key of `headers`. Returns False if meshlb cannot do it, for example because `name`
-    is a pattern for several fields.
+    is a pattern for several fields. An edit that is skipped on purpose returns True.
     """
     if not _NAME.fullmatch(name):
         return False
     if action.endswith("_response") and name.lower() == "alt-svc" and "h3" in value:
         return True  # It would announce HTTP/3, which meshlb does not serve.
-    is_added = action in ("add_request", "add_response")
-    if is_added and not value:
-        return True
+    is_add_action = action in ("add_request", "add_response")
+    if is_add_action and not value:
+        return True  # There is nothing to add.
     if action == "add_request" and not _OF_HTTP.fullmatch(name.lower()):
         action = "set_request"  # Clients must not add values of their own to what the proxy says.
-    is_set = action in _SETTERS
-    if is_set and not value:
+    is_set_action = action in _SETTERS
+    if is_set_action and not value:
         # nginx removes a field by setting it to an empty value.
         return edit(options, _SETTERS[action], name)
     if (action, name.lower()) == ("remove_request", "host"):
         return False  # HTTP/1.1 requires the header.
-    raw: Any = {name: value} if is_set or is_added else name
-    if not fits(f"listener.*.headers.{action}", raw):
+    option_value: Any = {name: value} if is_set_action or is_add_action else name
+    if not fits(f"listener.*.headers.{action}", option_value):
         return False
     fields = options.setdefault("headers", {}).setdefault(action, {})
-    # Values of several fields with one name are one list (RFC 9110 5.3).
-    is_list = is_added and name in fields
-    fields[name] = f"{fields[name]}, {value}" if is_list else value
+    # Several fields with one name are equivalent to one comma-separated list (RFC 9110 5.3).
+    appends = is_add_action and name in fields
+    fields[name] = f"{fields[name]}, {value}" if appends else value
     return True
 
 
 def withhold(options: Options, name: str, value: str) -> str:
-    """Handle a request field whose `value` has variables that meshlb does not have.
+    """Handle a request field that the old proxy set to a `value` that meshlb cannot produce.
 
-    The old proxy overwrote the client's value, so it is removed, or set to the client's address if
-    that was meant. Standard headers and meshlb's own stay, as any value is better than none.
+    The old proxy overwrote what the client sent, so the field is removed, or set to the client's
+    address if that was meant. Standard headers and those that meshlb sets itself stay, as any value
+    is better than none.
 
     Returns:
         The advice for a note.
@@ -136,7 +142,7 @@ def withhold(options: Options, name: str, value: str) -> str:
         return TRUST
     if _OF_HTTP.fullmatch(name.lower()):
         return f"{_VALUES}applications get the header as clients send it"
-    value = value.replace("-", "_")
+    value = value.replace("-", "_")  # The patterns spell header names as nginx's variables do.
     if _CLIENT_BY_FRONT.fullmatch(value):
         edit(options, "set_request", name, CLIENT)
         return TRUST
@@ -158,49 +164,65 @@ def edit_on_status(options: Options, statuses: str, action: str, name: str, valu
         return False
     headers = options.setdefault("headers", {})
     fields = headers.setdefault(action, {}).setdefault(statuses, {})
-    is_list = action == "add_on_status" and name in fields
-    fields[name] = f"{fields[name]}, {value}" if is_list else value
+    appends = action == "add_on_status" and name in fields
+    fields[name] = f"{fields[name]}, {value}" if appends else value
     return True
 
 
 def edit_by_nginx(
-    options: Options, directive: Directive, known: Mapping[str, str] | None = None
+    options: Options, directive: Directive, variables: Mapping[str, str] | None = None
 ) -> str:
-    """Set or remove the fields in a directive of nginx, one of `BY_NGINX`.
+    """Apply an nginx directive that edits header fields (one of `BY_NGINX`) to `options`.
 
-    `known` has the values of variables by their names, without `$`. Returns the advice for a note
-    if meshlb cannot do the same, otherwise an empty text.
+    `variables` has the values of further nginx variables by their names, without `$`. Returns the
+    advice for a note if meshlb cannot do the same, otherwise an empty text.
     """
     action = BY_NGINX[directive.name]
+    # Most directives have the form `add_header NAME VALUE`. Those of the headers-more module take
+    # any number of "Name: value" words.
     fields = [(word, "".join(directive.words[1:2])) for word in directive.words[:1]]
     if directive.name.startswith("more_"):
         fields = [
-            (name, value.strip()) for name, _, value in (w.partition(":") for w in directive.words)
+            (name, value.strip())
+            for name, _, value in (word.partition(":") for word in directive.words)
         ]
     elif action == "add_response" and fields and "always" not in directive.words[2:]:
+        # Without `always`, nginx omits the field from error responses. That matters for a field
+        # that allows caching, as caches would keep errors. Other fields do no harm there.
         name, value = fields[0]
-        lets_cache = "$" not in value and _forbids_cache(value) is None
-        if name.lower() in ("cache-control", "expires") and lets_cache:
-            # Caches would keep errors. Other fields do no harm in error responses.
+        allows_caching = "$" not in value and _forbids_cache(value) is None
+        if name.lower() in ("cache-control", "expires") and allows_caching:
             return "" if edit_on_status(options, GOOD, action, name, value) else LEFT_OUT
-    known = {**_VARIABLES, **(known or {})}
-    reasons = [_edit_field(options, action, *each, known) for each in fields]
-    return next(filter(None, reasons), "")
+
+    variables = {**_VARIABLES, **(variables or {})}
+    advice_by_field = [_edit_field(options, action, *field, variables) for field in fields]
+    return next(filter(None, advice_by_field), "")
 
 
 def _edit_field(
-    options: Options, action: str, name: str, value: str, known: Mapping[str, str]
+    options: Options, action: str, name: str, value: str, variables: Mapping[str, str]
 ) -> str:
-    lower = name.lower()
+    """Apply nginx's edit of one field; return the advice for a note, or "" if none is needed."""
+    lower_name = name.lower()
     if _is_placeholder(value):
-        return LEFT_OUT  # nginx sends this text as it is.
+        return LEFT_OUT  # nginx sends a text such as `{client}` as it is; meshlb would replace it.
     if action == "set_request":
-        if re.fullmatch(_SENT_ANYWAY.get(lower, r"(?!)"), value):
+        # The default, `(?!)`, matches nothing.
+        if re.fullmatch(_SENT_ANYWAY.get(lower_name, r"(?!)"), value):
             return ""
-        if value.strip("${}") in (f"http_{lower}".replace("-", "_"), lower.replace("-", "_")):
-            return TRUST if lower.startswith("x-forwarded-") else ""
-    filled = re.sub(r"\$\{?(\w+)\}?", lambda each: known.get(each[1], each[0]), value)
-    if "$" not in filled and edit(options, action, name, filled):
+        # A field that is set to its own value, as in `X-Id $http_x_id`, needs no edit. But meshlb
+        # believes incoming `X-Forwarded-*` fields only from trusted proxies.
+        if value.strip("${}") in (
+            f"http_{lower_name}".replace("-", "_"),
+            lower_name.replace("-", "_"),
+        ):
+            return TRUST if lower_name.startswith("x-forwarded-") else ""
+
+    # Unknown variables keep their `$`.
+    substituted = re.sub(
+        r"\$\{?(\w+)\}?", lambda variable: variables.get(variable[1], variable[0]), value
+    )
+    if "$" not in substituted and edit(options, action, name, substituted):
         return ""
     if "$" in value and action == "set_request":
         return withhold(options, name, value)
@@ -208,13 +230,18 @@ def _edit_field(
 
 
 def merge(options: Options, headers: Options) -> None:
-    """Add the `headers` of another place to `options`, whose own values take precedence."""
+    """Merge the table `headers` into that of `options`, whose own values take precedence."""
     if not headers:
         return
-    own = options.setdefault("headers", {})
+    own_headers = options.setdefault("headers", {})
     for action, fields in headers.items():
-        there = own.get(action, {})
-        both = {**there, **fields} if action.startswith("remove") else {**fields, **there}
-        if action.endswith("_on_status"):
-            both = {key: {**fields.get(key, {}), **there.get(key, {})} for key in both}
-        own[action] = both
+        own_fields = own_headers.get(action, {})
+        merged = (
+            {**own_fields, **fields} if action.startswith("remove") else {**fields, **own_fields}
+        )
+        if action.endswith("_on_status"):  # These have a table of fields for each set of statuses.
+            merged = {
+                statuses: {**fields.get(statuses, {}), **own_fields.get(statuses, {})}
+                for statuses in merged
+            }
+        own_headers[action] = merged

@@ -1,7 +1,7 @@
 """Converts the limits on requests and connections of other proxies into options of meshlb.
 
-Values are not scaled, although the old limits applied to each machine and the new ones apply
-to the whole cluster. Operators have to know that.
+Values are not scaled, although the old limits applied to each machine and the new ones apply to the
+whole cluster. Operators have to take that into account.
 """
 
 import re
@@ -27,88 +27,110 @@ _RATE: Final = re.compile(r"rate=(\d{1,7})r/([sm])", re.ASCII)
 
 
 def bytes_of(text: str) -> int:
-    """Return the bytes in a size of nginx such as `10m`; 0 if it is unlimited or invalid."""
+    """Return the bytes in an nginx size such as `10m`; 0 if it is unlimited or invalid."""
     match = _SIZE.fullmatch(text.strip())
     return 0 if match is None else int(match[1]) * _BYTES[match[2].lower()]
 
 
-def limit_connections(notes: Notes, pool: PoolDraft, place: SourceLine, text: str) -> None:
-    """Limit the connections to each backend of `pool`; `text` is the newest server's limit."""
-    most = parse_number(text) or None
-    known = pool.options.get("max_connections", None if len(pool.backends) > 1 else most)
-    if most:
-        pool.options["max_connections"] = min(known or most, most)
-    if known != most:
-        instead = "all backends of a pool have the same `max_connections`: the smallest one is used"
-        notes.add(place, f"{most or 'unlimited'} connections of a server", instead)
+def limit_connections(notes: Notes, pool: PoolDraft, source_line: SourceLine, text: str) -> None:
+    """Merge the connection limit of the backend that was added last into that of its `pool`.
+
+    `text` is that backend's limit; an empty text or 0 means none. A pool has one `max_connections`
+    for all its backends, so the smallest is used, with a note if they differ.
+    """
+    server_limit = parse_number(text) or None
+    # Without the option, any earlier backends were unlimited. The first has none to differ from.
+    pool_limit = pool.options.get(
+        "max_connections", None if len(pool.backends) > 1 else server_limit
+    )
+    if server_limit:
+        pool.options["max_connections"] = min(pool_limit or server_limit, server_limit)
+    if pool_limit != server_limit:
+        advice = "all backends of a pool have the same `max_connections`: the smallest one is used"
+        notes.add(source_line, f"{server_limit or 'unlimited'} connections of a server", advice)
 
 
-def start_slowly(notes: Notes, pool: PoolDraft, place: SourceLine, seconds: float | None) -> None:
-    """Give `pool` a slow start; `seconds` is that of one server, or None if it is not a time."""
+def start_slowly(
+    notes: Notes, pool: PoolDraft, source_line: SourceLine, seconds: float | None
+) -> None:
+    """Merge one server's slow start into that of its `pool`, which uses the longest.
+
+    `seconds` is 0 if the server has no slow start, and None if its value is not a valid time.
+    """
     if seconds is None:
-        notes.add(place, "the slow start of a server", "is not a valid time; left out")
+        notes.add(source_line, "the slow start of a server", "is not a valid time; left out")
     elif seconds:
-        known = pool.options.setdefault("slow_start", seconds)
-        if known != seconds:
-            pool.options["slow_start"] = max(known, seconds)
-            instead = "all backends of a pool have the same `slow_start`: the longest one is used"
-            notes.add(place, "the slow start of a server", instead)
+        pool_seconds = pool.options.setdefault("slow_start", seconds)
+        if pool_seconds != seconds:
+            pool.options["slow_start"] = max(pool_seconds, seconds)
+            advice = "all backends of a pool have the same `slow_start`: the longest one is used"
+            notes.add(source_line, "the slow start of a server", advice)
 
 
 def zones_of(http: Directive) -> dict[str, Options]:
-    """Return the limits that `limit_req` refers to, by zone, except those with unsupported keys."""
-    found: dict[str, Options] = {}
-    for each in http.all("limit_req_zone"):
-        key, *words = each.words or ("",)
+    """Return the `limit` options for each `limit_req_zone` in nginx's `http` block, by zone name.
+
+    A zone is left out if meshlb does not support its key or its rate.
+    """
+    limits: dict[str, Options] = {}
+    # For example: `limit_req_zone $binary_remote_addr zone=api:10m rate=5r/s`.
+    for directive in http.all("limit_req_zone"):
+        key, *words = directive.words or ("",)
         zone = next((word[5:].partition(":")[0] for word in words if word.startswith("zone=")), "")
         rate = next(filter(None, map(_RATE.fullmatch, words)), None)
-        client = _by_variable(key)
-        if rate is not None and client is not None and int(rate[1]):
-            found[zone] = {
+        key_options = _by_variable(key)
+        if rate is not None and key_options is not None and int(rate[1]):
+            limits[zone] = {
                 "requests": int(rate[1]),
                 "per": 60.0 if rate[2] == "m" else 1.0,
-                **client,
+                **key_options,
             }
-    return found
+    return limits
 
 
 def _by_variable(key: str) -> Options | None:
     """Return the options that say who counts as one client; None if a limit cannot use `key`."""
     if key[:1] == "$" and key[1:] in ADDRESSES:
-        return {}
+        return {}  # A limit counts by the client's address by default.
     if key.startswith("$http_"):
         return {"by": "header", "name": key[6:].replace("_", "-").title()}
     return None
 
 
-def by_zone(order: Directive, zones: Mapping[str, Options]) -> Options | None:
-    """Return the limit for a `limit_req`; None if a route cannot have it.
+def by_zone(directive: Directive, zones: Mapping[str, Options]) -> Options | None:
+    """Return the `limit` option for a `limit_req` directive; None if `zones` lacks its zone.
 
     nginx lets through one request and `burst` more. Without `nodelay` it delays these; meshlb
     forwards them at once.
     """
-    given = dict(word.partition("=")[::2] for word in order.words)
-    zone = zones.get(given.get("zone", ""))
-    return (
-        None
-        if zone is None
-        else {**zone, "burst": (parse_number(given.get("burst", "0")) or 0) + 1}
-    )
+    parameters = dict(word.partition("=")[::2] for word in directive.words)
+    zone = zones.get(parameters.get("zone", ""))
+    if zone is None:
+        return None
+    return {**zone, "burst": (parse_number(parameters.get("burst", "0")) or 0) + 1}
 
 
 def add_limit(options: Options, limit: Options) -> str:
-    """Add a limit to the `options` of a route, which may have one already.
+    """Add a rate limit to the `options` of a route, merging it with one that is already there.
 
     Returns:
         The advice for a note if the result is not the same as both limits, otherwise an empty text.
     """
-    known = options.get("limit")
-    if known is None:
+    existing = options.get("limit")
+    if existing is None:
         options["limit"] = limit
         return ""
-    if any(known.get(key) != limit.get(key) for key in ("by", "name")):
-        return ONE_LIMIT
-    slow, fast = sorted((known, limit), key=lambda each: each["requests"] / each["per"])
-    bursts: list[Any] = [each.get("burst", each["requests"]) for each in (slow, fast)]
-    options["limit"] = slow if bursts[0] <= bursts[1] else {**slow, "burst": bursts[1]}
-    return "" if bursts[0] <= bursts[1] else JOINED
+    if any(existing.get(key) != limit.get(key) for key in ("by", "name")):
+        return ONE_LIMIT  # They count by different keys, so the first one stays.
+
+    slower, faster = sorted(
+        (existing, limit), key=lambda candidate: candidate["requests"] / candidate["per"]
+    )
+    bursts: list[Any] = [
+        candidate.get("burst", candidate["requests"]) for candidate in (slower, faster)
+    ]
+    if bursts[0] <= bursts[1]:  # The slower limit is stricter in both respects.
+        options["limit"] = slower
+        return ""
+    options["limit"] = {**slower, "burst": bursts[1]}
+    return JOINED

@@ -1,8 +1,12 @@
-"""Converts rules in their order into the routes of a listener with `first_route_wins`.
+"""Converts an ordered list of rules into routes, of which the first that matches wins.
 
+In other proxies several rules can apply to one request, but in meshlb it takes only one route.
 Suppose one rule requires a login for `/admin`, and a later one sends everything to the pool `app`.
-A request takes only one route, so the later rule becomes two: `/admin` to `app` with the login,
-then the rest to `app`. `modify` records rules of the first kind, and `add` those of the second.
+The later rule then becomes two routes: `/admin` to `app` with the login, then the rest to `app`.
+`modify` records rules of the first kind, and `add` those of the second.
+
+A condition is an OR of cases, each of which is an AND of criteria (see `criteria`). A target is
+whatever the caller uses to describe what a route does with its requests.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -23,15 +27,16 @@ Target = TypeVar("Target")
 TargetChange = Callable[[Target], Target]
 
 _Place = tuple[str, str, bool]
+"""A host, a path, and whether the path is exact. An empty host or path stands for any."""
 
 _PLACED: Final = frozenset(("host", "path"))
 
 
 class OrderedRules(Generic[Target]):
-    """The rules of one listener, and the routes for them so far.
+    """The rules of one listener, and the routes that they have produced so far.
 
     Attributes:
-        routes: each has a case, and the target of its requests.
+        routes: the routes in order, each as the case that it matches and its target.
     """
 
     def __init__(self, cases_max: int = CASES_MAX) -> None:
@@ -39,12 +44,15 @@ class OrderedRules(Generic[Target]):
         self._cases_max = cases_max
         self.routes: list[tuple[Case, Target]] = []
         self._changes: list[tuple[Case, TargetChange[Target]]] = []
+        """The changes that `modify` has recorded, each with a case in which it applies."""
         self._known: set[Case] = set()
         self._whole: set[_Place] = set()
-        """The hosts and paths for which one route takes all requests."""
+        """The hosts and paths that have a route without further conditions, which shadows later
+        ones.
+        """
 
     def modify(self, condition: Condition, change: TargetChange[Target]) -> None:
-        """Change the targets of later rules where `condition` holds."""
+        """Apply `change` to the targets of later rules, for the requests that meet `condition`."""
         self._changes += [(case, change) for case in condition]
 
     def add(
@@ -53,55 +61,59 @@ class OrderedRules(Generic[Target]):
         target: Target,
         changes: Sequence[tuple[Case, TargetChange[Target]]] = (),
     ) -> None:
-        """Send requests for which `condition` holds to `target`, unless an earlier rule took them.
+        """Route the requests that meet `condition` to `target`, unless an earlier route gets them.
 
-        `changes` apply to this rule only.
+        `changes` are like those of `modify`, but apply to this rule only.
 
         Raises:
             TooManyCasesError: the rules need too many routes.
         """
         for case in condition:
-            for own, led in _varied(case, target, [*self._changes, *changes]):
-                if self._is_taken(own):
-                    own = _in_capitals(own)
-                if own in self._known or self._is_taken(own):
+            for route_case, route_target in _varied(case, target, [*self._changes, *changes]):
+                if self._is_taken(route_case):
+                    # If the old rule ignored capitals, another spelling of the path may still get
+                    # here.
+                    route_case = _in_capitals(route_case)
+                if route_case in self._known or self._is_taken(route_case):
                     continue
-                self._known.add(own)
-                self.routes.append((own, led))
-                if all(each.holds and each.option in _PLACED for each in own):
-                    self._whole.add(_place_of(own))
+                self._known.add(route_case)
+                self.routes.append((route_case, route_target))
+                if all(criterion.holds and criterion.option in _PLACED for criterion in route_case):
+                    self._whole.add(_place_of(route_case))
                 if len(self.routes) > self._cases_max:
                     raise TooManyCasesError
 
     def untaken(self, condition: Condition) -> Condition:
         """Return the cases of `condition` whose requests may get past the routes so far."""
-        return tuple(each for each in condition if not self._is_taken(each))
+        return tuple(case for case in condition if not self._is_taken(case))
 
     def _is_taken(self, case: Case) -> bool:
-        """Return whether an earlier route takes all requests of a case."""
+        """Return whether an earlier route, by host and path alone, gets all requests of `case`."""
         host, path, is_exact = _place_of(case)
         return any(
-            (each, *there) in self._whole
-            for each in dict.fromkeys((host, *_hosts_around(host), ""))
-            for there in _paths_around(path, is_exact=is_exact)
+            (covering_host, *covering_path) in self._whole
+            for covering_host in dict.fromkeys((host, *_hosts_around(host), ""))
+            for covering_path in _paths_around(path, is_exact=is_exact)
         )
 
 
 def _in_capitals(case: Case) -> Case:
     """Swap the exact paths in `case` for their other spelling, such as `/ADMIN` for `/admin`."""
     return frozenset(
-        replace(each, value=each.counterexample, counterexample=each.value)
-        if each.holds and each.is_exact and each.counterexample
-        else each
-        for each in case
+        replace(criterion, value=criterion.counterexample, counterexample=criterion.value)
+        if criterion.holds and criterion.is_exact and criterion.counterexample
+        else criterion
+        for criterion in case
     )
 
 
 def _place_of(case: Case) -> _Place:
     """Return the host and the path of a case, empty for any, and whether the path is exact."""
-    asked: dict[str, Criterion] = {each.option: each for each in case if each.holds}
-    host = asked.get("host")
-    path = asked.get("path")
+    by_option: dict[str, Criterion] = {
+        criterion.option: criterion for criterion in case if criterion.holds
+    }
+    host = by_option.get("host")
+    path = by_option.get("path")
     return (
         "" if host is None else str(host.value),
         "" if path is None else str(path.value),
@@ -110,47 +122,55 @@ def _place_of(case: Case) -> _Place:
 
 
 def _paths_around(path: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
-    """Yield the paths of routes that match everything that `path` does."""
+    """Yield (path, is_exact) for the routes that would match everything that `path` does."""
     yield path, is_exact
     yield "", False
     yield "/*", False
-    begun = path.partition("*")[0]
-    for end in range(1, len(begun) + 1):
-        if begun[end : end + 1] == "/" or (is_exact and end == len(begun)):
-            yield begun[:end], False
+    literal_start = path.partition("*")[0]
+    for end in range(1, len(literal_start) + 1):
+        # A prefix without `*` matches only whole segments.
+        if literal_start[end : end + 1] == "/" or (is_exact and end == len(literal_start)):
+            yield literal_start[:end], False
         if is_exact or not is_pattern(path):  # Patterns ignore case, and prefixes do not.
-            yield f"{begun[:end]}*", False
+            yield f"{literal_start[:end]}*", False
 
 
 def _varied(
     case: Case, target: Target, changes: Sequence[tuple[Case, TargetChange[Target]]]
 ) -> list[tuple[Case, Target]]:
-    """Split `case` by the conditions of `changes`; return each part with its changed target."""
-    found = [(case, target)]
-    for where, change in changes:
-        others = []
-        for own, led in found:
-            changed = change(led)
-            both = joined(own, where) if changed != led else []
-            others += [(each, changed) for each in both]
-            if own not in both:
-                others.append((own, led))
-        found = others
-        if len(found) > CASES_MAX:
+    """Split `case` by the conditions of `changes`; return each part with its changed target.
+
+    The parts overlap, and the narrower ones come first, so that the first match is the right one.
+    """
+    parts = [(case, target)]
+    for change_case, change in changes:
+        next_parts = []
+        for part, part_target in parts:
+            changed_target = change(part_target)
+            overlaps = joined(part, change_case) if changed_target != part_target else []
+            next_parts += [(overlap, changed_target) for overlap in overlaps]
+            if part not in overlaps:  # Some of its requests keep the unchanged target.
+                next_parts.append((part, part_target))
+        parts = next_parts
+        if len(parts) > CASES_MAX:
             raise TooManyCasesError
-    return found
+    return parts
 
 
 def _hosts_around(host: str) -> Iterator[str]:
-    """Yield the wildcards that cover `host`, the most specific first, and last "" for any host."""
-    stars, dot, name = host.rpartition("*.")
-    if dot:
-        if not stars:
-            yield f"**.{name}"
-    elif name := host.partition(".")[2]:
-        yield f"*.{name}"
-        yield f"**.{name}"
-    while name := name.partition(".")[2]:
-        yield f"**.{name}"
+    """Yield the wildcards that cover `host`, the most specific first, and last "" for any host.
+
+    `*.` stands for one label, and `**.` for one or more. For `a.b.c` the wildcards are `*.b.c`,
+    `**.b.c` and `**.c`.
+    """
+    before_wildcard, wildcard, domain = host.rpartition("*.")
+    if wildcard:
+        if not before_wildcard:  # The host is `*.name`, not `**.name`.
+            yield f"**.{domain}"
+    elif domain := host.partition(".")[2]:
+        yield f"*.{domain}"
+        yield f"**.{domain}"
+    while domain := domain.partition(".")[2]:
+        yield f"**.{domain}"
     if host:
         yield ""

@@ -13,12 +13,17 @@ ALTERNATIVES_MAX: Final = 50
 """The most alternatives in one pattern. A pattern with more becomes a note, and is left out."""
 
 _TEXT: Final = r"(?:[A-Za-z0-9_~@:,;=&!%/-]|\\[./_-]|\.(?![*+?]))*"
+"""Literal text in a regular expression. A `.` without a quantifier is taken for a dot."""
 _PATTERN: Final = re.compile(
     rf"\^?(?P<head>{_TEXT})"
     rf"(?:\((?P<plain>\?:)?(?P<either>[\w./\\-]+(?:\|[\w./\\-]+)+)\)(?P<middle>{_TEXT}))?"
     r"(?P<tail>[^A-Za-z0-9].*)?",
     re.ASCII | re.DOTALL,
 )
+"""Splits a regular expression such as `^/(api|app)/v1(.*)` into literal text (`head`), a group of
+alternatives (`either`; `plain` if it does not capture), more literal text (`middle`), and the
+ending (`tail`).
+"""
 
 _BELOW: Final = {
     "(/|$)": 0,
@@ -32,7 +37,9 @@ _BELOW: Final = {
     "(/.*)?$": 1,
     "(?:/.*)?$": 0,
 }
-"""Regex endings that mean "this path and below", each with the group for the rest (0: none)."""
+"""The endings that mean "this path and everything below it", as in `/api(/|$)(.*)`. Each has the
+number of its group that captures the rest of the path, or 0 if there is no such group.
+"""
 
 _AFTER: Final = {
     "": 0,
@@ -54,7 +61,9 @@ _OPTIONAL: Final = {"*": 0, "?": 0, "?.*": 0, "?(.*)": 1}
 class Prefix:
     """A path prefix, or an exact path, that was found in a regular expression.
 
-    `rest` numbers the group that captures the rest. With `is_beginning`, `/api` matches `/apix`.
+    Attributes:
+        rest: the number of the group that captures the rest of the path; 0 if there is none.
+        is_beginning: whether the prefix `/api` also matches `/apix`.
     """
 
     path: str
@@ -71,54 +80,75 @@ def prefixes(pattern: str) -> list[Prefix]:
     tail = match["tail"] or ""
     if tail not in _BELOW and tail.endswith(("*$", "*)$", "+$", "+)$")):
         tail = tail[:-1]  # A `$` makes no difference after `.*`.
-    words = match["either"].split("|") if match["either"] else [""]
-    paths = [_literal(match["head"] + word + (match["middle"] or "")) for word in words]
+    alternatives = match["either"].split("|") if match["either"] else [""]
+    paths = [
+        _literal(match["head"] + alternative + (match["middle"] or ""))
+        for alternative in alternatives
+    ]
     if len(paths) > ALTERNATIVES_MAX or not all(path.startswith("/") for path in paths if path):
         return []
+
     if tail in ("$", "?$"):
-        found = paths if tail == "$" else [each for path in paths for each in (path[:-1], path)]
-        return [Prefix(path or "/", is_exact=True) for path in dict.fromkeys(found)]
-    ends = next((each for each in (_BELOW, _AFTER, _OPTIONAL) if tail in each), None)
-    if ends is None:
+        # With `?$`, as in `/api/?$`, each path also matches without its last character.
+        exact_paths = (
+            paths if tail == "$" else [variant for path in paths for variant in (path[:-1], path)]
+        )
+        return [Prefix(path or "/", is_exact=True) for path in dict.fromkeys(exact_paths)]
+
+    endings = next((table for table in (_BELOW, _AFTER, _OPTIONAL) if tail in table), None)
+    if endings is None:
         return []
-    if ends is _OPTIONAL:
+    if endings is _OPTIONAL:
         paths = [path[:-1] for path in paths]
-    rest = ends[tail]
-    rest += bool(rest and match["either"] and not match["plain"])
-    within = ends is not _BELOW
+    rest_group = endings[tail]
+    if rest_group and match["either"] and not match["plain"]:
+        rest_group += 1  # The alternatives are a capturing group, which comes first.
+    allows_mid_segment = endings is not _BELOW
     return [
-        Prefix(path or "/", rest=rest, is_beginning=within and not f"/{path}".endswith("/"))
+        Prefix(
+            path or "/",
+            rest=rest_group,
+            is_beginning=allows_mid_segment and not f"/{path}".endswith("/"),
+        )
         for path in paths
     ]
 
 
 def stripping(pattern: str, target: str) -> list[tuple[Condition, str]]:
-    """Return (condition, prefix to strip) pairs for a rewrite; empty if it does more than strip."""
-    found = [(_at(each), strip_by_groups(each, target)) for each in prefixes(pattern)]
-    known = [(where, strip) for where, strip in found if strip is not None]
-    return known if len(known) == len(found) else []
+    """Return (condition, prefix to strip) pairs for a rewrite of `pattern` to `target`.
+
+    The list is empty if the rewrite does more than strip a prefix.
+    """
+    pairs = [(_at(prefix), strip_by_groups(prefix, target)) for prefix in prefixes(pattern)]
+    strippable = [(condition, strip) for condition, strip in pairs if strip is not None]
+    return strippable if len(strippable) == len(pairs) else []
 
 
 def _at(prefix: Prefix) -> Condition:
-    is_open = prefix.is_beginning or (prefix.path.endswith("/") and not prefix.is_exact)
-    path = f"{prefix.path}*" if is_open else prefix.path
+    """Return the condition that a request's path matches `prefix`."""
+    needs_star = prefix.is_beginning or (prefix.path.endswith("/") and not prefix.is_exact)
+    path = f"{prefix.path}*" if needs_star else prefix.path
     return one_of([Criterion("path", path, is_exact=prefix.is_exact)])
 
 
-def strip_for(path: str, become: str) -> str | None:
-    """Return the prefix to strip so that `path` and all below it turn into `become`.
+def strip_for(path: str, new_path: str) -> str | None:
+    """Return the prefix to strip so that `path`, with all below it, is moved to `new_path`.
 
-    Empty if there is nothing to strip, None if stripping is not enough.
+    The result is empty if there is nothing to strip, and None if stripping is not enough.
     """
-    if path.endswith("/") and become and not become.endswith("/"):
-        return None  # `/a/b` would become `/ab`.
+    if path.endswith("/") and new_path and not new_path.endswith("/"):
+        return None  # Replacing `/a/` with `/a` would turn `/a/b` into `/ab`.
     path = path.rstrip("/")
-    become = become.rstrip("/")
-    return path.removesuffix(become) if path.endswith(become) else None
+    new_path = new_path.rstrip("/")
+    return path.removesuffix(new_path) if path.endswith(new_path) else None
 
 
 def strip_by_groups(prefix: Prefix, target: str) -> str | None:
-    """Return the prefix to strip for a template such as `/$2`; HAProxy has a backslash there."""
+    """Return the prefix to strip for a rewrite of `prefix` to a template such as `/$2`.
+
+    HAProxy writes a backslash in place of the `$`. Returns None if stripping is not enough, for
+    example because the template does not end with the group that has the rest of the path.
+    """
     match = re.fullmatch(r"([^$\\]*)[$\\](\d)", target, re.ASCII)
     if match is None or int(match[2]) != prefix.rest or not prefix.rest:
         return None

@@ -1,4 +1,9 @@
-"""Converts `http_access`, and the other lists by which Squid refuses requests, into `access`."""
+"""Converts Squid's `http_access` and similar lists into the `access` rules of a listener.
+
+In both proxies the first rule that matches decides. Some ACLs cannot be converted, so a
+`RequestSet` has the requests that certainly match and those that possibly do. Only the former are
+allowed, and all of the latter are denied.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -15,6 +20,7 @@ FURTHER_LISTS: Final = ("adapted_http_access", "http_access2", "miss_access", "h
 
 _ANYWHERE: Final = ("*:*",)
 _NAMES_ADDRESS: Final = AclTest("host_regex", (IS_ADDRESS,))
+"""The test that a request asks for an IP address rather than a host name."""
 _BY_ADDRESS: Final = (
     "Squid looked up the name of a requested address, and meshlb does not: this line now also "
     "denies requests for addresses. To allow them, remove its rule with `host_regex`"
@@ -22,80 +28,97 @@ _BY_ADDRESS: Final = (
 
 
 class AccessRows:
-    """Collects the `access` of one listener in `rows`."""
+    """Builds the `access` rules of one listener, and collects them in `rows`."""
 
     def __init__(self, source: SquidFile, acls: Acls, users: SquidUsers) -> None:
         self._source = source
         self._acls = acls
         self._users = users
         self._needs_login = False
-        """Whether an earlier line has asked all clients to log in."""
+        """Whether an earlier line has asked all clients to log in, so that no later rule may allow
+        anonymous ones.
+        """
         self.rows: list[Row] = []
 
     def read(self) -> None:
-        """Add the rules of all lists."""
+        """Add the rules for all of Squid's access lists."""
+        # A request has to pass these lists too, so their denials go before any rule that allows.
         self._read_further_lists()
         lines = self._source.named("http_access")
         for line in lines:
             self._read_line(line)
+        # A last line for `all` leaves no request to Squid's default.
         if lines and lines[-1].words[1:] != ("all",):
             self._allow(lines[-1], by_default(lines), "the opposite of the last line, as in Squid")
 
     def deny(self, line: SquidLine, requests: RequestSet) -> None:
-        """Deny all requests that may be in the set."""
+        """Add rules that deny every request that is possibly in `requests`."""
         for tests in requests.possible:
             if _NAMES_ADDRESS in tests:
                 self._source.notes.about(line, _BY_ADDRESS)
             self.rows.append(Row(line.place, _rule("deny", tests), line.text))
 
     def _read_further_lists(self) -> None:
+        """Add rules that deny what the `FURTHER_LISTS` do not allow."""
         for name in FURTHER_LISTS:
-            if not (lines := self._source.named(name)):
+            lines = self._source.named(name)
+            if not lines:
                 continue
             denied = ~self._acls.allowed_by(lines)
             if name == "http_reply_access" and denied.certain != denied.possible:
-                instead = "meshlb does not filter responses; its rules apply only to requests"
-                self._source.close(lines[0].place, lines[0].text, instead)
+                # The list is not fully converted, and may test the response. It counts as a lost
+                # access rule, and only what it certainly denied gets a rule here.
+                advice = "meshlb does not filter responses; its rules apply only to requests"
+                self._source.close(lines[0].place, lines[0].text, advice)
                 denied = RequestSet(denied.certain, denied.certain)
             self.deny(lines[0], denied)
             for line in lines:
                 self._read_login(line)
 
     def _read_line(self, line: SquidLine) -> None:
-        names = line.words[1:]
-        if not names or line.words[0] not in ("allow", "deny"):
+        """Add the rules for one `http_access` line, such as `http_access allow office !ads`."""
+        acl_names = line.words[1:]
+        if not acl_names or line.words[0] not in ("allow", "deny"):
             self._source.notes.about(line, f"expected `allow` or `deny`, and ACLs: {STRICTER}")
-        matched = self._acls.all_of(line, names)
+        matched = self._acls.all_of(line, acl_names)
         self._read_login(line)
         if allows(line):
             self._allow(line, matched, line.text)
         else:
             self.deny(line, matched)
-        if matched.possible and not matched.certain and "manager" not in names:
+        # The ACL `manager` stands for Squid's own status pages, which meshlb does not have.
+        if matched.possible and not matched.certain and "manager" not in acl_names:
             result = "allows nothing" if allows(line) else "denies more than it did"
             self._source.notes.about(line, f"is not fully converted, so it {result}")
 
     def _read_login(self, line: SquidLine) -> None:
-        names = line.words[1:]
-        for number, name in enumerate(names):
+        """Require a login if one of the line's ACLs makes Squid ask for one."""
+        acl_names = line.words[1:]
+        for index, name in enumerate(acl_names):
             if self._acls.asks_for_login(name):
-                self._ask_for_login(line, self._acls.all_of(line, names[:number]))
+                # Squid tests ACLs from left to right, so it asks only if the earlier ones match.
+                self._ask_for_login(line, self._acls.all_of(line, acl_names[:index]))
                 return
 
     def _ask_for_login(self, line: SquidLine, asked: RequestSet) -> None:
-        """Refuse clients without a login here: Squid tries no later line for them."""
+        """Deny those of the `asked` that have no valid login.
+
+        Squid answers them with 407, and tries no later line.
+        """
         if self._needs_login:
             return
         self.deny(line, asked & matching("users", *self._users.locked_out))
-        if not self._users.file:
+        if not self._users.file:  # Nobody can log in.
             self.deny(line, asked)
-        elif asked == EVERYTHING:
+        elif asked == EVERYTHING:  # No rule is needed: later ones just lack `anonymous`.
             self._needs_login = True
         else:
             self.deny(line, asked & ~matching("users", ANY))
 
     def _allow(self, line: SquidLine, requests: RequestSet, title: str) -> None:
+        """Add rules, with the comment `title`, that allow what is certainly in `requests`."""
         for tests in requests.certain:
+            # Squid allowed destinations in private networks.
             rule = _rule("allow", tests) | {"private": True}
             if self._users.file and not (self._needs_login or "users" in rule):
                 rule["anonymous"] = True
@@ -103,16 +126,27 @@ class AccessRows:
 
 
 def _rule(action: str, tests: Sequence[AclTest]) -> Options:
-    """Return the rule that allows or denies the requests that pass all `tests`."""
-    lists = [test for test in tests if test.option == "to" and test.is_wanted]
-    local = [entry for test in lists for entry in _local_networks(test)] * (action == "allow")
-    if action == "allow":  # There, a network would not match the names that resolve to it.
-        lists = [test for test in lists if not local and not has_networks(test)]
-    main = min(lists, key=lambda test: test.values[0].startswith(ANY), default=None)
-    rule: Options = {action: [*(main.values if main else _ANYWHERE), *local]}
+    """Return the rule that allows or denies the requests that pass all `tests`.
+
+    `action` is `allow` or `deny`. That option lists the rule's destinations, so it can hold one of
+    the `to` tests. The other tests become further options, or go to `also` and `unless`.
+    """
+    to_tests = [test for test in tests if test.option == "to" and test.is_wanted]
+    local_networks = [entry for test in to_tests for entry in _local_networks(test)]
+    if action == "allow":
+        # In `allow`, unlike in `also`, a network would not match the names that resolve to it. But
+        # local networks have to be listed there too, or they would be refused.
+        to_tests = [test for test in to_tests if not local_networks and not has_networks(test)]
+    else:
+        local_networks = []
+    # Prefer a test of hosts to one that has only ports (`*:443`).
+    main_test = min(to_tests, key=lambda test: test.values[0].startswith(ANY), default=None)
+    rule: Options = {action: [*(main_test.values if main_test else _ANYWHERE), *local_networks]}
+
     for test in tests:
-        if test is main:
+        if test is main_test:
             continue
+        # Only `from` has a negated form.
         option = test.option if test.is_wanted else {"from": "not_from"}.get(test.option)
         if option is None or option == "to" or option in rule:
             key = "also" if test.is_wanted else "unless"

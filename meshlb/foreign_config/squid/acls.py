@@ -1,4 +1,9 @@
-"""Converts Squid's `acl` lines into the sets of requests that they match at one listening port."""
+"""Converts Squid's `acl` lines into the sets of requests that they match at one listening port.
+
+An ACL that cannot be converted becomes `UNKNOWN`, the set that possibly contains any request, but
+certainly none. Access rules then deny all that the ACL might match, and allow nothing because of
+it.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,9 +29,10 @@ from meshlb.foreign_config.squid.users import SquidUsers
 from meshlb.model import Address
 
 IS_ADDRESS: Final = "^[0-9.]+$|:"
-"""An expression for the hosts that are addresses."""
+"""A regular expression that matches a host if it is an IPv4 or IPv6 address."""
 
 STRICTER: Final = "meshlb denies all that it might deny, and allows nothing because of it"
+"""The advice in a note on an ACL that cannot be converted."""
 
 _CONNECT: Final = matching("method", "CONNECT")
 _BUILT_IN: Final = {
@@ -37,23 +43,35 @@ _BUILT_IN: Final = {
     "to_linklocal": matching("to", "169.254.0.0/16:*", "[fe80::/10]:*"),
     "manager": UNKNOWN & matching("path_regex", "^/squid-internal-mgr/"),
 }
+"""The ACLs that Squid predefines. `manager` matches some of the requests for its status pages."""
 _EXPRESSIONS: Final = {
     "dstdom_regex": "host_regex",
     "url_regex": "url_regex",
     "urlpath_regex": "path_regex",
 }
+"""The option of an `access` rule for each ACL type whose values are regular expressions."""
 _FAMILIES: Final = {"ipv4": ["0.0.0.0/0"], "ipv6": ["2000::/3", "fc00::/6"]} | {
     each: ["0.0.0.0/0", "::/0"] for each in ("all", "0/0", "0.0.0.0/0", "0.0.0.0/0.0.0.0")
 }
+"""The networks for each of Squid's words for a whole address family, or for all addresses."""
 _OF_PORT: Final = ("myport", "localport", "myportname", "myip", "localip")
+"""The ACL types that test the port or address at which the client has connected."""
 _ASK_FOR_LOGIN: Final = ("proxy_auth", "proxy_auth_regex", "max_user_ip")
 _FLAGS: Final = ("-i", "+i", "-n", "--")
+"""The flags among an ACL's values: `-i` ignores case, `+i` ends that, and `-n` forbids DNS
+look-ups.
+"""
 _BRACKETS: Final = re.compile(r"\\.|(\[\^?\]?(?:\[:\w+:\]|[^\]])*\])")
+"""Matches an escape, or, as group 1, a bracket expression of a POSIX regular expression."""
 _UNLIKE_RE2: Final = re.compile(r"\\(?![wWsSbB])[A-Za-z0-9<>`']|\(\?|[+}]\?|\{,|\[\[[.=]")
+r"""Finds syntax that means something else in RE2 than in POSIX, such as `\d` or `(?`."""
 
 
 class Acls:
-    """All ACLs of a file, for the clients of one port. Their names ignore case."""
+    """All ACLs of a file, as they apply to the clients of one listening port.
+
+    ACL names ignore case. Each ACL is converted when it is first used.
+    """
 
     def __init__(self, source: SquidFile, users: SquidUsers, bind: Address, port_name: str) -> None:
         self._source = source
@@ -63,6 +81,7 @@ class Acls:
         self._lines: dict[str, list[SquidLine]] = {}
         self._sets: dict[str, RequestSet] = {}
         self._with_login: set[str] = set()
+        """The names of the converted ACLs that make Squid ask for a login."""
         for line in source.named("acl"):
             if len(line.words) < 2:
                 source.notes.about(line, "expected a name and a type; left out")
@@ -70,26 +89,35 @@ class Acls:
                 self._lines.setdefault(line.words[0].lower(), []).append(line)
 
     def all_of(self, line: SquidLine, names: Iterable[str]) -> RequestSet:
-        """Return the requests that match all `names` in `line`, each perhaps with a `!`."""
-        start = UNKNOWN if line.is_conditional else EVERYTHING
-        return reduce(and_, (self._named(line, name) for name in names), start)
+        """Return the requests that match all ACLs in `names`; a leading `!` negates an ACL."""
+        # A line within `if` may or may not have been in force.
+        initial = UNKNOWN if line.is_conditional else EVERYTHING
+        return reduce(and_, (self._named(line, name) for name in names), initial)
 
     def allowed_by(self, lines: Sequence[SquidLine], *, skip: int = 0) -> RequestSet:
-        """Return the requests that an access list allows; `skip` words precede each action."""
-        found = by_default(lines, skip=skip)
+        """Return the requests that the access list with these `lines` allows.
+
+        `skip` is the number of words before `allow` or `deny` in each line.
+        """
+        allowed = by_default(lines, skip=skip)
+        # The first line that matches decides, so each line overrides the result of the later ones.
         for line in reversed(lines):
             matched = self.all_of(line, line.words[skip + 1 :])
-            found = matched | found if allows(line, skip=skip) else ~matched & found
-        return found
+            allowed = matched | allowed if allows(line, skip=skip) else ~matched & allowed
+        return allowed
 
     def asks_for_login(self, name: str) -> bool:
-        """Return whether an ACL answers 407 without a login; call `all_of` for it first."""
+        """Return whether an ACL makes Squid answer 407 to a client without a login.
+
+        That is known only after the ACL has been converted, so call `all_of` for it first.
+        """
         return name.removeprefix("!").lower() in self._with_login
 
     def _named(self, line: SquidLine, word: str) -> RequestSet:
+        """Return the requests that match `word`: the name of an ACL, perhaps after a `!`."""
         name = word.removeprefix("!").lower()
         if name not in self._sets:
-            self._sets[name] = UNKNOWN  # This also ends a loop of ACLs.
+            self._sets[name] = UNKNOWN  # Setting this first ends the recursion if ACLs form a loop.
             if name in self._lines:
                 self._sets[name] = _BUILT_IN.get(name, NOTHING) | self._read(name)
             elif name in _BUILT_IN:
@@ -99,41 +127,55 @@ class Acls:
         return ~self._sets[name] if word.startswith("!") else self._sets[name]
 
     def _read(self, name: str) -> RequestSet:
+        """Return the requests that match any `acl NAME TYPE VALUE...` line with this name."""
         lines = self._lines[name]
-        kind = lines[0].words[1]
-        if kind in _ASK_FOR_LOGIN or (kind == "external" and self._source.named("auth_param")):
+        acl_type = lines[0].words[1]
+        if acl_type in _ASK_FOR_LOGIN or (
+            acl_type == "external" and self._source.named("auth_param")
+        ):
             self._with_login.add(name)
-        if kind in ("all-of", "any-of"):
-            return self._group(name, kind, lines)
-        found = NOTHING
-        values: dict[str, list[str]] = {}
+        if acl_type in ("all-of", "any-of"):
+            return self._group(name, acl_type, lines)
+
+        extra_requests = NOTHING
+        values_by_option: dict[str, list[str]] = {}
         for line in lines:
             try:
                 words = list(self._words_of(line))
-                if line.is_conditional or line.words[1] != kind:
+                if line.is_conditional or line.words[1] != acl_type:
                     raise ValueError("it is within `if`, or has two types")
-                if kind == "proxy_auth":
+                if acl_type == "proxy_auth":
                     _check_case_flags(words, lines[0])
-                found |= self._whole(kind, words)
+                extra_requests |= self._whole(acl_type, words)
                 for option, value in self._conditions(line, words):
-                    values.setdefault(option, []).append(_checked(option, value))
+                    values_by_option.setdefault(option, []).append(_checked(option, value))
             except (ValueError, TypeError, UnreadableError) as error:
-                shown = f"acl {line.words[0]} {kind}"
-                self._source.notes.add(line.place, shown, f"{error}: {STRICTER}")
-                found |= UNKNOWN
-        return reduce(or_, (matching(key, *each) for key, each in values.items()), NOTHING) | found
+                description = f"acl {line.words[0]} {acl_type}"
+                self._source.notes.add(line.place, description, f"{error}: {STRICTER}")
+                extra_requests |= UNKNOWN
+        return (
+            reduce(
+                or_,
+                (matching(option, *values) for option, values in values_by_option.items()),
+                NOTHING,
+            )
+            | extra_requests
+        )
 
     def _group(self, name: str, kind: str, lines: Sequence[SquidLine]) -> RequestSet:
-        found = NOTHING
+        """Return the requests that match an `all-of` or `any-of` ACL, which lists other ACLs."""
+        requests = NOTHING
         for line in lines:
             members = line.words[2:]
-            for names in [members] if kind == "all-of" else [(each,) for each in members]:
-                found |= self.all_of(line, names)
+            # The lines are alternatives. Those of `any-of` have one alternative for each member.
+            for names in [members] if kind == "all-of" else [(member,) for member in members]:
+                requests |= self.all_of(line, names)
             if any(map(self.asks_for_login, members)):
                 self._with_login.add(name)
-        return found
+        return requests
 
     def _words_of(self, line: SquidLine) -> Iterator[str]:
+        """Yield the values and flags of an `acl` line. A word in quotes names a file of values."""
         for word in line.words[2:]:
             if word.startswith(('"', "'")):
                 yield from self._source.values_in(word.strip("\"'"))
@@ -143,13 +185,20 @@ class Acls:
                 yield word
 
     def _whole(self, kind: str, words: Sequence[str]) -> RequestSet:
-        """Return the requests that a line matches in addition to its `_conditions`."""
+        """Return the requests that a line matches in addition to its `_conditions`.
+
+        Raises:
+            ValueError: the line cannot be converted.
+        """
         if kind in _OF_PORT:
-            return EVERYTHING if any(self._is_this_port(kind, each) for each in words) else NOTHING
+            # The listening port is known, so the ACL matches either all its requests or none.
+            return EVERYTHING if any(self._is_this_port(kind, word) for word in words) else NOTHING
         if kind == "proto":
+            # Apart from CONNECT, meshlb forwards only `http://` requests.
             return ~_CONNECT if "http" in map(str.lower, words) else NOTHING
         if kind in ("dstdomain", "dstdom_regex") and words and "-n" not in words:
-            return UNKNOWN & matching("host_regex", IS_ADDRESS)  # Squid looks up its name.
+            # For a requested address, Squid looks up the name, which may or may not match.
+            return UNKNOWN & matching("host_regex", IS_ADDRESS)
         if kind == "dst" and "-n" in words:
             raise ValueError("`-n` is not converted")
         if kind not in (*_EXPRESSIONS, "src", "dst", "dstdomain", "port", "method", "proxy_auth"):
@@ -157,36 +206,45 @@ class Acls:
         return NOTHING
 
     def _is_this_port(self, kind: str, word: str) -> bool:
+        """Return whether `word`, a value of an ACL such as `localport`, matches this listener."""
         if kind == "myportname":
             return word == self._port_name
         if kind.endswith("port"):
             return self._bind.port in read_ports(word)
-        if (own := ip_address(self._bind.host)).is_unspecified:
+        bind_ip = ip_address(self._bind.host)
+        if bind_ip.is_unspecified:
             raise ValueError("it needs an `http_port` for each address")
-        return Networks(_networks(word)).has(own)
+        return Networks(_networks(word)).has(bind_ip)
 
     def _conditions(self, line: SquidLine, words: Sequence[str]) -> Iterator[tuple[str, str]]:
-        """Yield an option of `access` and one of its values for each value of a line."""
-        kind, ignores_case = line.words[1], False
+        """Yield the values of an `acl` line, each as (option of an `access` rule, value)."""
+        acl_type = line.words[1]
+        ignores_case = False
         for word in words:
             if word in _FLAGS:
                 ignores_case = {"-i": True, "+i": False}.get(word, ignores_case)
-            elif kind in _EXPRESSIONS:
-                yield _EXPRESSIONS[kind], "(?i)" * ignores_case + _for_re2(word)
-            elif kind == "src":
-                yield from (("from", each) for each in _networks(word))
-            elif kind == "dst":
-                yield from (("to", f"[{n}]:*" if ":" in n else f"{n}:*") for n in _networks(word))
-            elif kind == "dstdomain":
+            elif acl_type in _EXPRESSIONS:
+                flag = "(?i)" if ignores_case else ""
+                yield _EXPRESSIONS[acl_type], flag + _for_re2(word)
+            elif acl_type == "src":
+                yield from (("from", network) for network in _networks(word))
+            elif acl_type == "dst":
+                yield from (
+                    ("to", f"[{network}]:*" if ":" in network else f"{network}:*")
+                    for network in _networks(word)
+                )
+            elif acl_type == "dstdomain":
                 yield from self._domain(line, word.lower())
-            elif kind == "port" and word != "0":
+            elif acl_type == "port" and word != "0":  # meshlb's ports begin at 1.
                 yield "to", "*:" + re.sub(r"\A0-", "1-", word)
-            elif kind == "method":
+            elif acl_type == "method":
                 yield "method", word.upper()
-            elif kind == "proxy_auth" and self._users.file and word != ANY:
-                yield from (("users", each) for each in self._users_of(word, ignores_case))
+            elif acl_type == "proxy_auth" and self._users.file and word != ANY:
+                # A user `*` is skipped, because meshlb would read it as any user.
+                yield from (("users", user) for user in self._users_of(word, ignores_case))
 
     def _users_of(self, word: str, ignores_case: bool) -> list[str]:
+        """Return the `users` for a value of a `proxy_auth` ACL; `REQUIRED` is any user."""
         if word == "REQUIRED":
             return [ANY]
         if not ignores_case:
@@ -194,6 +252,7 @@ class Acls:
         return [word.lower(), *(name for name in self._users.names if name.lower() == word.lower())]
 
     def _domain(self, line: SquidLine, word: str) -> Iterator[tuple[str, str]]:
+        """Yield the (option, value) for a value of a `dstdomain` ACL; nothing if it is invalid."""
         if as_ip(word) is not None:
             yield "host_regex", f"^{re.escape(word)}$"
         elif re.fullmatch(r"(\.[0-9]+)+", word):  # Squid compares an address like a name.
@@ -201,12 +260,15 @@ class Acls:
         elif is_domain(word):
             yield "to", f"{word}:*"
         else:
-            instead = "is not a domain, so it matched nothing in Squid either; left out"
-            self._source.notes.add(line.place, word, instead)
+            advice = "is not a domain, so it matched nothing in Squid either; left out"
+            self._source.notes.add(line.place, word, advice)
 
 
 def allows(line: SquidLine, *, skip: int = 0) -> bool:
-    """Return whether a line of an access list allows something."""
+    """Return whether a line of an access list has `allow`, followed by at least one ACL.
+
+    `skip` is the number of words before `allow` or `deny`.
+    """
     return line.words[skip : skip + 1] == ("allow",) and bool(line.words[skip + 1 :])
 
 
@@ -218,17 +280,21 @@ def by_default(lines: Sequence[SquidLine], *, skip: int = 0) -> RequestSet:
 
 
 def is_domain(word: str) -> bool:
-    """Return whether `word` is a name, perhaps after a dot; Squid gives `*` no meaning."""
+    """Return whether `word` is a domain name, perhaps after a dot. In Squid, `*` is no wildcard."""
     try:
         return ANY not in word and bool(AllowedDestination.parse(f"{word}:*").name)
     except ValueError:
         return False
 
 
-def _check_case_flags(words: Sequence[str], first: SquidLine) -> None:
-    """Raise `ValueError` for a partial `-i`: Squid applies it to the users of other lines too."""
-    differs = ("-i" in words) != ("-i" in first.words)
-    if differs or "-i" in words[1:] or "+i" in words[1:]:
+def _check_case_flags(words: Sequence[str], first_line: SquidLine) -> None:
+    """Raise `ValueError` if `-i` covers only some of the users of a `proxy_auth` ACL.
+
+    Squid applies the flag to the users of the ACL's other lines too. `words` are the values of one
+    line, and `first_line` is the first line of the ACL.
+    """
+    differs_from_first = ("-i" in words) != ("-i" in first_line.words)
+    if differs_from_first or "-i" in words[1:] or "+i" in words[1:]:
         raise ValueError("expected `-i` at the start of all its lines, or of none")
 
 
@@ -243,12 +309,18 @@ def _networks(word: str) -> list[str]:
     if word in _FAMILIES:
         return _FAMILIES[word]
     addresses, slash, mask = word.partition("/")
-    ends = [ip_network(each + slash + mask, strict=False) for each in addresses.split("-", 1)]
-    return [*map(str, summarize_address_range(ends[0][0], ends[-1][-1]))]
+    # From the first address of the first network to the last address of the last one.
+    bounds = [
+        ip_network(address + slash + mask, strict=False) for address in addresses.split("-", 1)
+    ]
+    return [*map(str, summarize_address_range(bounds[0][0], bounds[-1][-1]))]
 
 
 def _for_re2(posix: str) -> str:
-    """Return a POSIX expression for RE2; within brackets, its backslash is a plain character."""
+    """Convert a POSIX regular expression for RE2; raise `ValueError` if it would differ there.
+
+    Within brackets a backslash is a plain character in POSIX, so it is doubled.
+    """
     text = _BRACKETS.sub(lambda part: part[0].replace("\\", "\\\\") if part[1] else part[0], posix)
     if _UNLIKE_RE2.search(text.replace("\\\\", "")):
         raise ValueError(f"RE2 would read {posix} differently")

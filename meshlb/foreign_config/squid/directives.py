@@ -1,4 +1,8 @@
-"""Lists the directives of Squid, and adds a note for each one that no other module reads."""
+"""Adds a note for each directive of Squid that no other module has converted.
+
+A directive that may have refused requests, or that is unknown, also makes the import fail closed:
+the new listeners then refuse everybody until the user has dealt with it.
+"""
 
 import re
 from typing import Final
@@ -52,6 +56,7 @@ _ADVICE: Final = table(
         "cachemgr_passwd snmp_port snmp_access": DASHBOARD,
     },
 )
+"""The advice for directives that refuse no request."""
 
 _REFUSING: Final = table(
     {
@@ -63,19 +68,21 @@ _REFUSING: Final = table(
         "follow_x_forwarded_for": "rules see the address of the proxy in front, not its client's",
     },
 )
-"""The directives by which Squid may have refused requests that meshlb lets through."""
+"""The advice for directives by which Squid may have refused requests that meshlb lets through."""
 
 
 def note_others(source: SquidFile) -> None:
-    """Name each directive that is left out, but not its values, which may be secret."""
+    """Add a note on each unconverted directive, without its values, which may be secret."""
     for line in source.lines:
         if source.used.has(line):
             continue
+        # With these values a directive refuses nothing: it is unlimited, off, or decrypts no
+        # tunnel.
         is_off = line.words in (("0",), ("0", "KB"), ("none",), ("deny", "all"), ("off",))
         is_off |= line.text.startswith(("ssl_bump peek", "ssl_bump splice", "ssl_bump none"))
-        is_known = line.name in _ADVICE or _REFUSES_NOBODY.search(line.name)
-        instead = (_ADVICE | _REFUSING).get(line.name, NO_COUNTERPART)
-        if not is_off and (line.name in _REFUSING or not is_known):
-            source.close(line.place, line.name, instead)
+        is_known_not_to_refuse = line.name in _ADVICE or _REFUSES_NOBODY.search(line.name)
+        advice = (_ADVICE | _REFUSING).get(line.name, NO_COUNTERPART)
+        if not is_off and (line.name in _REFUSING or not is_known_not_to_refuse):
+            source.close(line.place, line.name, advice)
         else:
-            source.notes.add(line.place, line.name, instead)
+            source.notes.add(line.place, line.name, advice)

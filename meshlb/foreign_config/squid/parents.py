@@ -1,4 +1,8 @@
-"""Converts `cache_peer`, and the lists that choose a parent, into `parents` and `direct`."""
+"""Converts Squid's `cache_peer` lines into the parent proxies of a forward proxy.
+
+The lists that choose a parent (`cache_peer_access`, `cache_peer_domain`, `always_direct` and
+`never_direct`) become the `to` of each parent, and the listener's `direct`.
+"""
 
 from typing import Final
 from urllib.parse import unquote
@@ -29,6 +33,7 @@ _WITHOUT_NOTE: Final = frozenset(
         "login",
     }
 )
+"""The options of `cache_peer` that are converted, or that make no difference in meshlb."""
 _BALANCING: Final = (
     "round-robin",
     "weighted-round-robin",
@@ -42,72 +47,88 @@ _BY_DESTINATION: Final = "meshlb chooses a parent only by lists of names and por
 
 
 def read_parents(source: SquidFile, acls: Acls, access: AccessRows, draft: Draft) -> Options:
-    """Return the options for parents, and deny the requests that Squid had no way to forward."""
+    """Return the listener's options `parents` and `direct`; empty if there is no usable parent.
+
+    Requests that Squid had no way to forward, neither directly nor to a parent, are denied in
+    `access`.
+    """
     rows = []
-    served = NOTHING
+    with_parent = NOTHING
     for line in source.named("cache_peer"):
-        given = dict(word.partition("=")[::2] for word in line.words[4:])
-        if (parent := _parent_of(line, given, draft)) is None:
+        # The line is `cache_peer HOST TYPE HTTP_PORT ICP_PORT OPTION[=VALUE]...`.
+        peer_options = dict(word.partition("=")[::2] for word in line.words[4:])
+        parent = _parent_of(line, peer_options, draft)
+        if parent is None:
             continue
-        name = given.get("name", line.words[0])
-        taken = _taken_by(name.lower(), source, acls)
-        if taken == NOTHING:
+        name = peer_options.get("name", line.words[0])
+        accepted = _taken_by(name.lower(), source, acls)
+        if accepted == NOTHING:
             continue
-        served |= taken
-        names, is_complete = _destinations(taken.certain, networks=False)
-        if names and is_complete and () not in taken.possible:
-            parent["to"] = names
-        elif taken != EVERYTHING:
-            instead = f"{_BY_DESTINATION}: this one now gets all requests; see `to` and `direct`"
-            draft.notes.add(line.place, f"the rules for cache_peer {name}", instead)
+        with_parent |= accepted
+        destinations, is_complete = _destinations(accepted.certain, networks=False)
+        # The alternative `()` has no tests: with it, the parent may have accepted any request.
+        if destinations and is_complete and () not in accepted.possible:
+            parent["to"] = destinations
+        elif accepted != EVERYTHING:
+            advice = f"{_BY_DESTINATION}: this one now gets all requests; see `to` and `direct`"
+            draft.notes.add(line.place, f"the rules for cache_peer {name}", advice)
         rows.append(Row(line.place, parent))
-    always = source.named("always_direct")
-    never = source.named("never_direct")
-    is_direct = acls.allowed_by(always)
-    needs_parent = acls.allowed_by(never)
-    if never:
-        stranded = needs_parent & ~is_direct & ~served
-        access.deny(never[0], stranded)
-        if stranded.possible:
-            draft.notes.about(never[0], "requests for which there is no parent get 403")
+
+    always_lines = source.named("always_direct")
+    never_lines = source.named("never_direct")
+    always_direct = acls.allowed_by(always_lines)
+    never_direct = acls.allowed_by(never_lines)
+    if never_lines:
+        unforwardable = never_direct & ~always_direct & ~with_parent
+        access.deny(never_lines[0], unforwardable)
+        if unforwardable.possible:
+            draft.notes.about(never_lines[0], "requests for which there is no parent get 403")
     if not rows:
         return {}
-    if needs_parent != EVERYTHING:
+
+    if never_direct != EVERYTHING:
         draft.defaults["requests outside of `never_direct`"] = (
             "a request that has a parent always uses one, also for CONNECT and if all have failed: "
             "list exceptions in `direct`"
         )
-    is_unknown = () in is_direct.possible and is_direct != EVERYTHING
-    if is_unknown or not _destinations(is_direct.certain, networks=False)[1]:
-        draft.notes.about(always[0], f"{_BY_DESTINATION}, or by a requested address")
-    direct, _ = _destinations((is_direct | ~needs_parent & ~served).certain, networks=True)
+    # `always_direct` gets a note if it is unknown, or more than a list of names and ports.
+    is_unknown = () in always_direct.possible and always_direct != EVERYTHING
+    if is_unknown or not _destinations(always_direct.certain, networks=False)[1]:
+        draft.notes.about(always_lines[0], f"{_BY_DESTINATION}, or by a requested address")
+    # A request also goes direct if it may, and no parent accepts it.
+    direct, _ = _destinations((always_direct | ~never_direct & ~with_parent).certain, networks=True)
     return {"parents": rows} | ({"direct": direct} if direct else {})
 
 
-def _parent_of(line: SquidLine, given: dict[str, str], draft: Draft) -> Options | None:
-    shown = " ".join((line.name, *line.words[:3]))  # Its options may have a password.
-    host, kind, port, *_ = (*line.words, "", "", "")
+def _parent_of(line: SquidLine, peer_options: dict[str, str], draft: Draft) -> Options | None:
+    """Return the options of the parent for a `cache_peer` line; None, with a note, if unusable."""
+    description = " ".join(
+        (line.name, *line.words[:3])
+    )  # Notes omit the options: they may have a password.
+    host, peer_type, port, *_ = (*line.words, "", "", "")
     url = f"http://[{host.strip('[]')}]:{port}" if ":" in host else f"http://{host}:{port}"
-    if kind in ("sibling", "multicast"):
-        draft.notes.add(line.place, shown, NOT_CACHED)
+    if peer_type in ("sibling", "multicast"):
+        draft.notes.add(line.place, description, NOT_CACHED)
         return None
-    is_plain = not any(key.startswith(("ssl", "tls", "originserver")) for key in given)
-    if not (kind == "parent" and is_plain and fits("listener.*.parent", url)):
-        instead = "expected the host and port of a parent proxy without TLS; left out"
-        draft.notes.add(line.place, shown, instead)
+    is_plain_proxy = not any(key.startswith(("ssl", "tls", "originserver")) for key in peer_options)
+    if not (peer_type == "parent" and is_plain_proxy and fits("listener.*.parent", url)):
+        advice = "expected the host and port of a parent proxy without TLS; left out"
+        draft.notes.add(line.place, description, advice)
         return None
-    for key in sorted(given.keys() - _WITHOUT_NOTE):
-        instead = _IN_ORDER if key in _BALANCING else NO_COUNTERPART
-        draft.notes.add(line.place, f"{key} of cache_peer", instead)
-    if "login" not in given:
+    for key in sorted(peer_options.keys() - _WITHOUT_NOTE):
+        advice = _IN_ORDER if key in _BALANCING else NO_COUNTERPART
+        draft.notes.add(line.place, f"{key} of cache_peer", advice)
+    if "login" not in peer_options:
         return {"url": url}
-    login = unquote(given["login"])
-    is_fixed = ":" in login.strip(":") and not login.startswith(("*", "NEGOTIATE"))
-    if not (is_fixed and login.isprintable() and draft.has_files):
-        instead = "set `credentials_file` of the parent; --output writes it for a NAME:PASSWORD"
-        draft.notes.add(line.place, f"the login of {shown}", instead)
+    # Only a fixed `NAME:PASSWORD` is converted. Other forms, such as `PASS` and `*:PASSWORD`,
+    # depend on the client's login or on Kerberos.
+    login = unquote(peer_options["login"])
+    is_fixed_login = ":" in login.strip(":") and not login.startswith(("*", "NEGOTIATE"))
+    if not (is_fixed_login and login.isprintable() and draft.has_files):
+        advice = "set `credentials_file` of the parent; --output writes it for a NAME:PASSWORD"
+        draft.notes.add(line.place, f"the login of {description}", advice)
         return {"url": url}
-    file = f"{label(given.get('name', host))}-{port}.login"
+    file = f"{label(peer_options.get('name', host))}-{port}.login"
     draft.files[file] = f"{login}\n"
     return {"url": url, "credentials_file": file}
 
@@ -116,28 +137,35 @@ def _taken_by(name: str, source: SquidFile, acls: Acls) -> RequestSet:
     """Return the requests that may use the parent with this name."""
 
     def lines_of(directive: str) -> list[SquidLine]:
-        return [each for each in source.named(directive) if "".join(each.words[:1]).lower() == name]
+        return [line for line in source.named(directive) if "".join(line.words[:1]).lower() == name]
 
-    rules = lines_of("cache_peer_access")
+    access_lines = lines_of("cache_peer_access")
     domains = [word for line in lines_of("cache_peer_domain") for word in line.words[1:]]
-    found = EVERYTHING if not domains or domains[-1].startswith("!") else NOTHING
+    # As in an access list, the first domain that matches decides, and the default is the opposite
+    # of the last one. A `!` excludes a domain.
+    accepted = EVERYTHING if not domains or domains[-1].startswith("!") else NOTHING
     for word in reversed(domains):
         domain = word.removeprefix("!")
         matched = matching("to", f"{domain}:*") if is_domain(domain) else UNKNOWN
-        found = matched | found if word == domain else ~matched & found
-    return found & acls.allowed_by(rules, skip=1) if rules else found
+        accepted = matched | accepted if word == domain else ~matched & accepted
+    # The first word of each line is the parent's name.
+    return accepted & acls.allowed_by(access_lines, skip=1) if access_lines else accepted
 
 
 def _destinations(requests: Alternatives, *, networks: bool) -> tuple[list[str], bool]:
-    """Return the destinations that `requests` lists, and whether they describe it completely."""
-    found = list[str]()
+    """Return the destinations in `requests`, and whether they describe these requests completely.
+
+    An alternative counts only if it is a single test of the destination. With `networks`, that may
+    list IP networks; otherwise only names and ports.
+    """
+    destinations = list[str]()
     is_complete = True
     for tests in requests:
         match tests:
-            case []:
+            case []:  # Without any test, every request matches.
                 return ["*:*"], True
             case [("to", values, True) as test] if networks or not has_networks(test):
-                found += values
+                destinations += values
             case _:
                 is_complete = False
-    return found, is_complete
+    return destinations, is_complete

@@ -17,6 +17,7 @@ from meshlb.foreign_config.squid.users import SquidUsers
 _OTHER_MODES: Final = frozenset(
     {"intercept", "transparent", "tproxy", "accel", "vhost", "vport", "defaultsite"}
 )
+"""The options that make a port an intercepting or a reverse proxy, which is not converted."""
 
 _DEFAULTS: Final = {
     "any address as a destination": (
@@ -28,10 +29,11 @@ _DEFAULTS: Final = {
     "ftp:// and https:// without CONNECT": "such requests get 400",
     "access_log": "set `access_log` of the listener to log each request",
 }
+"""The advice for each default of Squid that meshlb does not share."""
 
 
 def read(text: str, start: SourceLine, draft: Draft) -> None:
-    """Add the listeners of a `squid.conf` to `draft`."""
+    """Add the listeners of a `squid.conf` to `draft`; `start` is the position of its first line."""
     source = SquidFile(text, start, draft)
     users = SquidUsers(source, draft)
     draft.defaults.update(_DEFAULTS)
@@ -44,50 +46,56 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
 
 
 def _read_port(line: SquidLine, source: SquidFile, users: SquidUsers, draft: Draft) -> None:
-    written = "".join(line.words[:1])
-    given = dict(word.removeprefix("tls-").partition("=")[::2] for word in line.words[1:])
-    binds = listener_addresses(written if ":" in written else f":{written}")
+    """Add the listener for an `http_port` or `https_port` line, or a note on why there is none."""
+    address_text = "".join(line.words[:1])
+    # Each option is removed from this dict when it is converted; the rest get notes at the end.
+    port_options = dict(word.removeprefix("tls-").partition("=")[::2] for word in line.words[1:])
+    binds = listener_addresses(address_text if ":" in address_text else f":{address_text}")
     if len(binds) != 1:
         draft.notes.loses_route(line, "expected a port, or an address and a port; left out")
         return
-    if given.keys() & _OTHER_MODES:
+    if port_options.keys() & _OTHER_MODES:
         draft.notes.loses_route(line, "only ports that clients use as their proxy are converted")
         return
-    if ":" not in written:
+    if ":" not in address_text:
         draft.defaults["a port without an address"] = "for IPv6, copy the listener with `[::]`"
     (bind,) = binds
-    acls = Acls(source, users, bind, given.pop("name", written))
+    acls = Acls(source, users, bind, port_options.pop("name", address_text))
     access = AccessRows(source, acls, users)
     options = read_parents(source, acls, access, draft)
     access.read()
     if not any("allow" in row.options for row in access.rows):
         draft.notes.loses_route(line, "no rule is left that allows anything; left out")
         return
+
     options |= {"protocol": "forward", "access": access.rows}
     if users.file:
         options["users_file"] = users.file
-    title = f"{line.name} {written}"
+    title = f"{line.name} {address_text}"
     listener = draft.add_listener(line.place, f"proxy-{bind.port}", bind, title, **options)
-    if given.pop("require-proxy-header", None) is not None:
+    if port_options.pop("require-proxy-header", None) is not None:
         listener.options["proxy_protocol"] = True
         if acls.allowed_by(source.named("proxy_protocol_access")) != EVERYTHING:
-            instead = "anybody who can connect could claim any address: use a firewall"
+            # Squid accepted the PROXY header only from some clients, and that rule is lost.
+            advice = "anybody who can connect could claim any address: use a firewall"
             draft.lost.append(
-                LostRule(line.place, "require-proxy-header", instead, lambda: [listener])
+                LostRule(line.place, "require-proxy-header", advice, lambda: [listener])
             )
     if line.name == "https_port":
-        _take_tls(listener, given, source)
-    for key in given:
+        _take_tls(listener, port_options, source)
+    for key in port_options:
         draft.notes.add(line.place, f"{key} of {line.name}", NO_COUNTERPART)
 
 
-def _take_tls(listener: ListenerDraft, given: dict[str, str], source: SquidFile) -> None:
-    """Move the options for certificates from `given` to the listener."""
-    cert = given.pop("cert", "cert.pem")
-    key = given.pop("key", cert)
+def _take_tls(listener: ListenerDraft, options: dict[str, str], source: SquidFile) -> None:
+    """Move the TLS options of an `https_port` from `options` to the listener."""
+    cert = options.pop("cert", "cert.pem")
+    key = options.pop("key", cert)
     listener.add_certificate(listener.place, str(source.find(cert)), str(source.find(key)))
-    if given.pop("min-version", "") == "1.3" or "NO_TLSv1_2" in given.get("options", ""):
+    if options.pop("min-version", "") == "1.3" or "NO_TLSv1_2" in options.get("options", ""):
         listener.options["tls"] = {"min_version": "1.3"}
-    for old, new in (("clientca", "client_ca"), ("crlfile", "client_crl")):
-        if old in given:
-            listener.options.setdefault("tls", {})[new] = str(source.find(given.pop(old)))
+    for squid_name, meshlb_name in (("clientca", "client_ca"), ("crlfile", "client_crl")):
+        if squid_name in options:
+            listener.options.setdefault("tls", {})[meshlb_name] = str(
+                source.find(options.pop(squid_name))
+            )

@@ -1,8 +1,8 @@
-"""Combines the sets of requests that Squid's ACLs match, also if some cannot be converted.
+"""Combines the sets of requests that Squid's ACLs match, even if some cannot be converted.
 
-meshlb cannot test a `time` ACL, for example. So a set has two bounds: requests that certainly
-match, and those that may. `allow` uses the first and `deny` the second, so an import never allows
-more than Squid did.
+meshlb cannot test a `time` ACL, for example. So a set has two bounds: the requests that certainly
+match, and those that possibly do. `allow` uses the first and `deny` the second, so an import never
+allows more than Squid did.
 """
 
 from typing import Final, NamedTuple
@@ -10,11 +10,14 @@ from typing import Final, NamedTuple
 from meshlb.records import dataclass
 
 ALTERNATIVES_MAX: Final = 256
-"""The most rules that one conjunction may multiply into; a larger one is treated as unknown."""
+"""The most alternatives that an AND of two sets may produce; a larger result counts as unknown."""
 
 
 class AclTest(NamedTuple):
-    """A condition of an `access` rule, which a request has to meet, or must not."""
+    """One condition of an `access` rule, such as the option `method` with the values GET and HEAD.
+
+    A request has to match one of the values, or, if `is_wanted` is False, none of them.
+    """
 
     option: str
     values: tuple[str, ...]
@@ -51,33 +54,41 @@ class RequestSet:
         )
 
     def __invert__(self) -> "RequestSet":
+        # The bounds swap: a request that cannot be in the set is certainly in its complement.
         return RequestSet(_neither(self.possible, _NONE), _neither(self.certain, _ALL))
 
 
 EVERYTHING: Final = RequestSet(_ALL, _ALL)
 NOTHING: Final = RequestSet(_NONE, _NONE)
 UNKNOWN: Final = RequestSet(_NONE, _ALL)
+"""The set of an ACL that cannot be converted: any request may match, but none certainly does."""
 
 
 def matching(option: str, *values: str) -> RequestSet:
-    """Return the requests that match one of the `values` of a condition."""
-    exactly = ((AclTest(option, tuple(dict.fromkeys(values))),),)
-    return RequestSet(exactly, exactly) if values else NOTHING
+    """Return the requests for which the `access` condition `option` matches one of `values`."""
+    alternatives = ((AclTest(option, tuple(dict.fromkeys(values))),),)
+    return RequestSet(alternatives, alternatives) if values else NOTHING
 
 
 def _either(alternatives: Alternatives) -> Alternatives:
+    """Return the OR of `alternatives`, without duplicates; one without tests matches everything."""
     return _ALL if () in alternatives else tuple(dict.fromkeys(alternatives))
 
 
-def _both(one: Alternatives, other: Alternatives, too_many: Alternatives) -> Alternatives:
+def _both(one: Alternatives, other: Alternatives, fallback: Alternatives) -> Alternatives:
+    """Return the AND of `one` and `other`, or `fallback` if it could exceed `ALTERNATIVES_MAX`."""
     if len(one) * len(other) > ALTERNATIVES_MAX:
-        return too_many
-    joined = (tuple(dict.fromkeys(first + second)) for first in one for second in other)
-    return _either(tuple(each for each in joined if all(t.opposite not in each for t in each)))
+        return fallback
+    combined = (tuple(dict.fromkeys(first + second)) for first in one for second in other)
+    # Drop the alternatives that contradict themselves.
+    return _either(
+        tuple(tests for tests in combined if all(test.opposite not in tests for test in tests))
+    )
 
 
-def _neither(alternatives: Alternatives, too_many: Alternatives) -> Alternatives:
-    found = _ALL
+def _neither(alternatives: Alternatives, fallback: Alternatives) -> Alternatives:
+    """Return the negation of `alternatives`: a request has to fail one test of each."""
+    result = _ALL
     for tests in alternatives:
-        found = _both(found, tuple((test.opposite,) for test in tests), too_many)
-    return found
+        result = _both(result, tuple((test.opposite,) for test in tests), fallback)
+    return result

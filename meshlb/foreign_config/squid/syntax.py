@@ -14,15 +14,19 @@ from meshlb.foreign_config.source import SourceLine, UnreadableError, copies_of,
 from meshlb.records import dataclass
 
 INCLUDES_MAX: Final = 200
-"""The most files that are included; more are taken for a loop."""
+"""The most files that may be included; more are taken to mean that the includes form a loop."""
 
 _PACKAGED: Final = Path("/etc/squid/conf.d")
-"""The folder that Debian's file includes; the package puts no access rule there."""
+"""The folder that Debian's `squid.conf` includes; the package puts no access rule there."""
 
 
 @dataclass(frozen=True, slots=True)
 class SquidLine:
-    """A directive; `is_conditional` if it stands between `if` and `endif`."""
+    """A directive with its arguments, which are the `words`.
+
+    `is_conditional` says that it stands between `if` and `endif`, which the import does not
+    evaluate.
+    """
 
     place: SourceLine
     name: str
@@ -36,14 +40,19 @@ class SquidLine:
 
 
 class SquidFile:
-    """The directives of a file and of those that it includes."""
+    """The directives of a `squid.conf`, with those of the files that it includes.
+
+    Attributes:
+        used: the lines that a module has asked for with `named`; the others will get a note.
+    """
 
     def __init__(self, text: str, start: SourceLine, draft: Draft) -> None:
         self._draft = draft
         self.notes = draft.notes
         self.used = Usage()
         self._folder = Path(start.file).absolute().parent
-        self._included = self._depth = 0
+        self._included = 0
+        self._depth = 0
         self.lines = list(self._read(text, start.file))
 
     def named(self, *names: str) -> list[SquidLine]:
@@ -52,19 +61,25 @@ class SquidFile:
         self.used.mark(*found)
         return found
 
-    def close(self, place: SourceLine, what: str, instead: str) -> None:
-        """Close all ports, because `what` may have refused requests and is lost."""
-        self._draft.lost.append(LostRule(place, what, instead, lambda: self._draft.listeners))
+    def close(self, source_line: SourceLine, option: str, advice: str) -> None:
+        """Record `option` as a lost access rule, so that all listeners will refuse everybody."""
+        self._draft.lost.append(
+            LostRule(source_line, option, advice, lambda: self._draft.listeners)
+        )
 
     def find(self, name: str) -> Path:
-        """Return the path of a file. If `squid.conf` is a copy, a copy next to it is preferred."""
+        """Return the path of a file that the configuration names.
+
+        If `squid.conf` was copied out of `/etc`, its absolute paths still point there. A copy of
+        the file next to `squid.conf` is then preferred.
+        """
         path = self._folder / name
         is_copy = Path("/etc") not in self._folder.parents and not path.is_relative_to(self._folder)
         copies = copies_of(name, self._folder) if is_copy else ()
         return next(filter(os.path.exists, copies), path)
 
     def values_in(self, name: str) -> list[str]:
-        """Return the values in a file, one for each line; raise `UnreadableError` without it."""
+        """Return the values in a file, one for each line; raise `UnreadableError` if that fails."""
         lines = read_text(self.find(name)).split("\n")
         return [" ".join(words) for line in lines if (words := _words(line))]
 
@@ -83,6 +98,7 @@ class SquidFile:
                 yield line
 
     def _include(self, line: SquidLine, pattern: Path) -> Iterator[SquidLine]:
+        """Yield the directives of the files that match `pattern`, one argument of an `include`."""
         try:
             if re.search(r"[*?[]", str(pattern)):
                 names = sorted(glob.glob(str(self.find(str(pattern.parent)) / pattern.name)))
@@ -90,16 +106,18 @@ class SquidFile:
                 names = [str(self.find(str(pattern)))]
             texts = [read_text(Path(name)) for name in names]
         except (UnreadableError, ValueError) as error:
-            instead = "it may have access rules, so put it there or next to this file"
-            self.close(line.place, line.text, f"{error}; {instead}, and import again")
+            advice = "it may have access rules, so put it there or next to this file"
+            self.close(line.place, line.text, f"{error}; {advice}, and import again")
             return
+
         if not names:
-            instead = "matches no file here: if it did for Squid, import it there"
-            is_listed = os.access(self.find(str(pattern.parent)), os.R_OK)
-            if is_listed or pattern.parent == _PACKAGED:
-                self.notes.about(line, instead, exposes=not is_listed)
+            advice = "matches no file here: if it did for Squid, import it there"
+            # A folder that is missing or unreadable here may have had access rules for Squid.
+            is_folder_readable = os.access(self.find(str(pattern.parent)), os.R_OK)
+            if is_folder_readable or pattern.parent == _PACKAGED:
+                self.notes.about(line, advice, exposes=not is_folder_readable)
             else:
-                self.close(line.place, line.text, instead)
+                self.close(line.place, line.text, advice)
         self._included += len(names)
         if self._included > INCLUDES_MAX:
             raise UnreadableError(
@@ -110,19 +128,22 @@ class SquidFile:
 
 
 def _words(line: str) -> list[str]:
+    """Return the words of a line, up to its comment."""
     return list(takewhile(lambda word: not word.startswith("#"), line.split()))
 
 
 def _joined(text: str) -> Iterator[tuple[int, list[str]]]:
-    """Yield the first line's number and the words of each directive; a backslash continues one."""
-    begun, first = "", 0
+    """Yield the line number and the words of each directive; a final backslash continues a line."""
+    pending = ""
+    first_number = 0
     for number, line in enumerate(map(str.strip, text.split("\n")), start=1):
         if not line or line.startswith("#"):
             continue
-        first = first if begun else number
-        begun += line.removesuffix("\\")
+        if not pending:
+            first_number = number
+        pending += line.removesuffix("\\")
         if not line.endswith("\\"):
-            yield first, _words(begun)
-            begun = ""
-    if begun:
-        yield first, _words(begun)
+            yield first_number, _words(pending)
+            pending = ""
+    if pending:
+        yield first_number, _words(pending)

@@ -9,39 +9,48 @@ from meshlb.foreign_config.source import UnreadableError, read_text
 from meshlb.foreign_config.squid.syntax import SquidFile, SquidLine
 
 EMPTY_FILE: Final = "squid.users"
+"""The name of the file without real users that is written if Squid's users cannot be converted."""
 
 _OF_HELPERS: Final = ("children", "credentialsttl", "keep_alive", "casesensitive")
+"""The settings of `auth_param` that get no note of their own."""
 
 
 class SquidUsers:
-    """The users who can log in.
+    """The users who can log in to the proxy.
 
     Attributes:
-        file: the value for `users_file`; empty: nobody can log in.
+        file: the value for the listener's `users_file`; empty if there is none.
         names: the users in that file.
-        locked_out: users with capitals, who could not log in because Squid lower-cased names.
+        locked_out: the users whose names have capitals. They could not log in, because Squid
+            converted the names that clients sent to lower case.
     """
 
     def __init__(self, source: SquidFile, draft: Draft) -> None:
         self.file = ""
         self.names: list[str] = []
         lines = source.named("auth_param")
-        faults = {}
+        errors = {}
         for line in lines:
+            # For example: `auth_param basic program .../basic_ncsa_auth /etc/squid/users`.
             if line.words[1:2] == ("program",):
-                faults[line] = self._read(line, source)
+                errors[line] = self._read(line, source)
             elif not line.words[1:] or line.words[1] not in _OF_HELPERS:
                 draft.notes.about(line, "meshlb asks for Basic logins with a realm of its own")
-        instead = "write the users with `htpasswd -B`"
-        if faults and not self.file and draft.has_files:
-            self.file, draft.files[EMPTY_FILE] = EMPTY_FILE, "nobody:!\n"
-            instead = f"nobody can log in until you add users to {EMPTY_FILE} with `htpasswd -B`"
+
+        advice = "write the users with `htpasswd -B`"
+        if errors and not self.file and draft.has_files:
+            # With a file, the rules for users can be kept. No password matches the hash `!`.
+            self.file = EMPTY_FILE
+            draft.files[EMPTY_FILE] = "nobody:!\n"
+            advice = f"nobody can log in until you add users to {EMPTY_FILE} with `htpasswd -B`"
         elif not self.file:
-            instead = "rules for users are left out: use --output to get them, with an empty file"
-        for line, fault in faults.items():
-            if fault:  # The arguments of a helper may have a password.
-                shown = " ".join((line.name, *line.words[:3]))
-                draft.notes.add(line.place, shown, f"{fault}; {instead}")
+            advice = "rules for users are left out: use --output to get them, with an empty file"
+        for line, error in errors.items():
+            if error:
+                # Omit the helper's arguments, which may have a password.
+                description = " ".join((line.name, *line.words[:3]))
+                draft.notes.add(line.place, description, f"{error}; {advice}")
+
         keeps_case = any(line.words == ("basic", "casesensitive", "on") for line in lines)
         self.locked_out = [name for name in self.names if name != name.lower() and not keeps_case]
         if self.file and not keeps_case:
@@ -50,15 +59,16 @@ class SquidUsers:
             )
 
     def _read(self, line: SquidLine, source: SquidFile) -> str:
-        """Use the file of this helper; return why that is impossible, or an empty text."""
+        """Use the password file of a `program` line; return why that fails, or an empty text."""
         match line.words:
             case ["basic", _, program, name] if Path(program).name.endswith("ncsa_auth"):
                 path = source.find(name.strip('"'))
             case _:
                 return "meshlb runs no helpers, and has only Basic logins from a file"
         try:
-            read_text(path)  # It refuses pipes and devices.
-            self.names, self.file = list(read_users(path)), str(path)
+            read_text(path)  # This only checks the file: it rejects pipes and devices.
+            self.names = list(read_users(path))
+            self.file = str(path)
         except (UnreadableError, ValueError) as error:
             return str(error)
         return ""
