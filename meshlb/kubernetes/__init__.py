@@ -8,6 +8,6 @@
 Each node has its own watches, and `node.kubernetes` passes the results to the data plane. Decision:
 docs/adr/0055-each-node-watches-kubernetes.md.
 
-In this package, a *site* is the routes and certificates of one host name. A *guard* is an access
-rule, such as a login or an address list. `obj` is an object as `kinds` has trimmed it.
+A site is the routes and certificates of one host name, like a `server` block of nginx. A variable
+`obj` holds a Kubernetes object that `kinds` has trimmed to the fields which meshlb reads.
 """

@@ -38,16 +38,19 @@ ANSWER_S_MAX: Final = 30.0
 """How long the API server may take to accept a connection, and to answer."""
 
 WATCH_S: Final = 60
-"""The server is asked to end each watch after 1 to 2 times this; a longer silence is a failure."""
+"""The shortest duration of a watch: the server is asked to end each after 1 to 2 times this.
+
+If the server stays silent for longer than that, the watch has failed.
+"""
 
 RETRY_AFTER_S_MAX: Final = 120
-"""The longest pause that the server can ask for; a wrong value must not end all updates."""
+"""The longest `Retry-After` that is honoured, so that a wrong value cannot stop all updates."""
 
 PAGE_RETRIES_MAX: Final = 10
 """How often a list asks for a page again after `Retry-After`, as client-go does. Then it fails."""
 
 REASON_CHARACTERS_MAX: Final = 500
-"""How much of the server's reason is shown; a webhook can send any text."""
+"""How much of the server's error message is shown; an admission webhook can send any text."""
 
 _UNREADABLE: Final = (ValueError, LookupError, TypeError, AttributeError)
 """The errors that parsing a malformed response raises."""
@@ -57,8 +60,8 @@ class ApiError(MeshlbError):
     """A request to the API server has failed.
 
     Attributes:
-        status: the status of its answer; 0 if there was none.
-        retry_after_s: how long it has asked clients to wait; 0 if it has not.
+        status: the HTTP status of the response; 0 if there was no usable response.
+        retry_after_s: how long the server has asked clients to wait; 0 if it has not asked.
         causes: the server's reason codes, such as `NamespaceTerminating`.
     """
 
@@ -81,7 +84,7 @@ class Api:
     """
 
     def __init__(self, settings: KubernetesSettings) -> None:
-        """Read nothing yet, and open no connection."""
+        """Use the server and credentials in `settings`, or else this pod's; do no I/O yet."""
         self.url = (settings.api or _url_in_pod()).rstrip("/")
         self._token_file = settings.token_file or SERVICE_ACCOUNT / "token"
         self._ca_file = settings.ca_file or (None if settings.api else SERVICE_ACCOUNT / "ca.crt")
@@ -96,42 +99,51 @@ class Api:
             await client.aclose()
 
     async def list(
-        self, path: str, query: Mapping[str, str], keep: Callable[[Object], Kept]
+        self, path: str, query: Mapping[str, str], transform: Callable[[Object], Kept]
     ) -> tuple[Sequence[Kept], str]:
-        """Return `keep(object)` for each object of a collection, and the list's resourceVersion."""
-        kept: list[Kept] = []
+        """List a collection page by page; return its objects and its `resourceVersion`.
+
+        Each object goes through `transform` as it arrives, and only the result is kept in memory.
+        """
+        items: list[Kept] = []
         paging = {"limit": str(PAGE_OBJECTS)}
         retries = 0
         while True:
             try:
-                more, version = await self._page(
-                    path, {**query, **paging}, lambda each: kept.append(keep(each))
+                next_token, version = await self._page(
+                    path, {**query, **paging}, lambda raw: items.append(transform(raw))
                 )
             except ApiError as error:
                 retries += 1
+                # Only later pages are retried here; if the first one fails, the caller starts
+                # again.
                 if "continue" not in paging or retries > PAGE_RETRIES_MAX:
                     raise
                 if error.status == HTTPStatus.GONE:
                     # The paging token has expired and could expire again, so list without paging.
-                    kept.clear()
+                    items.clear()
                     paging = {}
                 elif not error.retry_after_s:
                     raise
                 await trio.sleep(error.retry_after_s)
                 continue
-            if not more:
-                return kept, version
-            paging["continue"] = more
+            if not next_token:
+                return items, version
+            paging["continue"] = next_token
 
     async def _page(
-        self, path: str, params: Mapping[str, str], take: Callable[[Object], None]
+        self, path: str, params: Mapping[str, str], on_object: Callable[[Object], None]
     ) -> tuple[str, str]:
-        """Pass each object to `take`; return the token for the next page, and the version."""
+        """Pass each object of one page to `on_object`.
+
+        Return the `continue` token for the next page (empty after the last page), and the list's
+        `resourceVersion`.
+        """
         page = ListStream()
         async with self._request("GET", path, params=params) as response:
-            await _read(response, page.feed, take)
-            for each in page.finish():
-                take(each)
+            await _read(response, page.feed, on_object)
+            for item in page.finish():
+                on_object(item)
             metadata = page.fields["metadata"]
             return metadata.get("continue") or "", str(metadata["resourceVersion"])
 
@@ -140,40 +152,41 @@ class Api:
         path: str,
         query: Mapping[str, str],
         version: str,
-        take: Callable[[str, Object], None],
-        accepted: Callable[[], None],
+        on_event: Callable[[str, Object], None],
+        on_accepted: Callable[[], None],
     ) -> None:
-        """Pass the type and object of each event after `version` to `take`, until the watch ends.
+        """Call `on_event` with the type and object of each event after `version`.
 
-        `accepted` is called when the server has accepted the request. The next watch begins at the
-        version of the last event. If the server has forgotten it, that watch fails with status 410,
-        and the caller has to list again.
+        This returns when the server ends the watch. `on_accepted` is called when the server has
+        accepted the request. The next watch begins at the version of the last event. If the server
+        has forgotten that version, the watch fails with status 410, and the caller has to list
+        again.
         """
-        lasts_s = random.randrange(WATCH_S, 2 * WATCH_S)
+        duration_s = random.randrange(WATCH_S, 2 * WATCH_S)
         params = {"watch": "1", "allowWatchBookmarks": "true", "resourceVersion": version}
-        params |= {**query, "timeoutSeconds": str(lasts_s)}
-        timeout = httpx.Timeout(lasts_s + CONNECT_S_MAX, connect=CONNECT_S_MAX)
+        params |= {**query, "timeoutSeconds": str(duration_s)}
+        timeout = httpx.Timeout(duration_s + CONNECT_S_MAX, connect=CONNECT_S_MAX)
 
-        def hear(event: Object) -> None:
+        def on_raw_event(event: Object) -> None:
             if event["type"] == "ERROR":
                 raise _refusal(event["object"], event["object"].get("code", 0))
-            take(event["type"], event["object"])
+            on_event(event["type"], event["object"])
 
         async with self._request("GET", path, params=params, timeout=timeout) as response:
-            accepted()
-            await _read(response, EventStream().feed, hear)
+            on_accepted()
+            await _read(response, EventStream().feed, on_raw_event)
 
     async def patch(self, path: str, changes: Object) -> Object:
         """Merge `changes` into an object (RFC 7386), and return the result.
 
         If `changes` has an outdated `resourceVersion`, the request fails with status 409.
         """
-        merges = {"Content-Type": "application/merge-patch+json"}
-        async with self._request("PATCH", path, json=changes, headers=merges) as response:
+        headers = {"Content-Type": "application/merge-patch+json"}
+        async with self._request("PATCH", path, json=changes, headers=headers) as response:
             return dict(json.loads(await response.aread()))
 
     async def delete(self, path: str, *, uid: str) -> None:
-        """Delete an object, unless another one has taken its name."""
+        """Delete the object with this `uid`, but not a newer object that has the same name."""
         async with self._request("DELETE", path, json={"preconditions": {"uid": uid}}) as response:
             await response.aread()
 
@@ -186,18 +199,19 @@ class Api:
     async def _request(
         self, method: str, path: str, *, headers: Mapping[str, str] | None = None, **options: Any
     ) -> AsyncIterator[httpx.Response]:
-        """Yield a successful response; errors in reading it become an `ApiError` too."""
+        """Send a request, and yield its 2xx response; read errors become an `ApiError` too."""
+        # The token is read for each request, so that a rotated token is used at once.
         async with self._reading:
             client, token = await in_own_thread(lambda: (self._connect(), self._token()))
-        fields = {**(headers or {}), "Authorization": f"Bearer {token}"}
+        all_headers = {**(headers or {}), "Authorization": f"Bearer {token}"}
         try:
             async with client.stream(
-                method, self.url + path, headers=fields, **options
+                method, self.url + path, headers=all_headers, **options
             ) as response:
                 if not response.is_success:
                     status = _status_in(await response.aread())
-                    asked = response.headers.get("Retry-After", "")
-                    raise _refusal(status, response.status_code, asked)
+                    retry_after = response.headers.get("Retry-After", "")
+                    raise _refusal(status, response.status_code, retry_after)
                 yield response
         except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
             reason = str(error) or type(error).__name__
@@ -213,6 +227,7 @@ class Api:
             raise ApiError(f"cannot read the token: {error}; see `kubernetes.token_file`") from None
 
     def _connect(self) -> httpx.AsyncClient:
+        """Return the HTTP client; if there is none yet, create it, which reads the CA file."""
         if self._client is None:
             if not self.url:
                 raise ApiError(
@@ -222,19 +237,20 @@ class Api:
             from meshlb.config.certificates.loading import trusting
 
             try:
-                trust = trusting(self._ca_file)
+                ssl_context = trusting(self._ca_file)
             except ValueError as error:
                 raise ApiError(f"{error}; see `kubernetes.ca_file`") from None
             self._client = httpx.AsyncClient(
-                verify=trust,
+                verify=ssl_context,
                 trust_env=False,
                 headers={
                     "User-Agent": f"meshlb/{__version__}",
                     "Accept": "application/json",
-                    "Accept-Encoding": "identity",  # One compressed piece may hold megabytes.
+                    # One compressed chunk could expand to megabytes, which are parsed in one go.
+                    "Accept-Encoding": "identity",
                 },
                 timeout=httpx.Timeout(ANSWER_S_MAX, connect=CONNECT_S_MAX),
-                limits=httpx.Limits(max_connections=None),  # Each watch has its own.
+                limits=httpx.Limits(max_connections=None),  # Each watch occupies a connection.
             )
         return self._client
 
@@ -246,17 +262,18 @@ def timestamp() -> str:
 
 async def _read(
     response: httpx.Response,
-    feed: Callable[[bytes], Iterator[Object]],
-    take: Callable[[Object], None],
+    parse: Callable[[bytes], Iterator[Object]],
+    on_object: Callable[[Object], None],
 ) -> None:
-    """Pass each object that `feed` finds in the body to `take`; other tasks run between pieces."""
+    """Pass each chunk of the body to `parse`, and each object that it yields to `on_object`."""
     failure = None
-    # httpx closes its nested generators only if the exception comes from within them.
+    # httpx closes its nested generators only if the exception comes from within them. So an error
+    # is not raised in the loop: it cancels the next read, and is raised afterwards.
     with trio.CancelScope() as scope:
-        async for piece in response.aiter_bytes():
+        async for chunk in response.aiter_bytes():
             try:
-                for each in feed(piece) if failure is None else ():
-                    take(each)
+                for parsed in parse(chunk) if failure is None else ():
+                    on_object(parsed)
             except (ApiError, *_UNREADABLE) as error:
                 failure = error
                 scope.cancel()
@@ -265,12 +282,13 @@ async def _read(
 
 
 def _url_in_pod() -> str:
-    host, port = (os.environ.get(f"KUBERNETES_SERVICE_{each}", "") for each in ("HOST", "PORT"))
+    """Return the API server's URL from the environment of a pod; empty outside a pod."""
+    host, port = (os.environ.get(f"KUBERNETES_SERVICE_{suffix}", "") for suffix in ("HOST", "PORT"))
     return f"https://{Address(host, int(port))}" if host and port.isdecimal() else ""
 
 
 def _status_in(body: bytes) -> Object:
-    """Return the `Status` object in an error response; a proxy in between sends none."""
+    """Return the `Status` object in an error response; empty if it has none, as from a proxy."""
     try:
         status = json.loads(body)
     except ValueError:
@@ -279,16 +297,19 @@ def _status_in(body: bytes) -> Object:
 
 
 def _refusal(status: Object, code: int, retry_after: str = "") -> ApiError:
-    """Return the error for a `Status` object, and the `Retry-After` field that came with it."""
+    """Return the `ApiError` for a `Status` object, its HTTP status and its `Retry-After` header."""
     message = str(status.get("message") or "no reason given")[:REASON_CHARACTERS_MAX]
     reason = f"the API server answered {code}: {message}"
     if code == HTTPStatus.UNAUTHORIZED:
         reason += "; the token is invalid or has expired"
     elif code == HTTPStatus.FORBIDDEN and " cannot " in message and "webhook" not in message:
+        # RBAC has denied the request ("… cannot list resource …"), not an admission webhook.
         reason += "; add that to the role of the service account"
+
     details = status.get("details")
     details = details if isinstance(details, dict) else {}
-    asked = (retry_after, str(details.get("retryAfterSeconds")))
-    asked_s = max((float(each) for each in asked if each.isdecimal()), default=0.0)
-    causes = [each.get("reason", "") for each in details.get("causes") or ()]
-    return ApiError(reason, code, min(asked_s, RETRY_AFTER_S_MAX), causes)
+    # The server may ask for a pause in the header or in the body; the longer one applies.
+    delays = (retry_after, str(details.get("retryAfterSeconds")))
+    retry_after_s = max((float(delay) for delay in delays if delay.isdecimal()), default=0.0)
+    causes = [cause.get("reason", "") for cause in details.get("causes") or ()]
+    return ApiError(reason, code, min(retry_after_s, RETRY_AFTER_S_MAX), causes)

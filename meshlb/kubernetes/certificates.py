@@ -1,11 +1,12 @@
 """Chooses and checks the TLS Secrets for the hosts of an Ingress.
 
 A listener reads a certificate only when a client asks for it, so routes never wait for the check.
-`CertificateChecks` only reports faults and expiry dates; it does not influence the choice.
+`CertificateChecks` only reports errors and expiry dates; it does not influence the choice.
 
-A host gets the certificate that `tls` names for it, or else another one of its object that is valid
-for it, or else the default one. A Secret that is missing, broken, larger than 64 KiB or has a key
-of more than 8,192 bits is not used, and its object gets a note.
+A host gets the certificate that the Ingress's `spec.tls` lists for it, or else another certificate
+of that Ingress which is valid for the host, or else the default certificate. A Secret that is
+missing, broken, larger than 64 KiB or has a key of more than 8,192 bits is not used, and its
+Ingress gets a note, which is a warning for its author.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -27,12 +28,12 @@ CANDIDATES_MAX: Final = 16
 
 @dataclass(slots=True)
 class IngressCertificates:
-    """The `tls` of one Ingress.
+    """The certificate files for the `spec.tls` of one Ingress.
 
     Attributes:
-        files: maps each Secret's file to (the Secret's name, its hosts as text for notes).
+        files: maps each Secret's file to (the Secret's name, its hosts as text for warnings).
         named: maps each host to its files; entries without hosts are under "".
-        notes: a note for each Secret that has no file.
+        notes: a warning for each Secret that is missing, incomplete or too large to get a file.
     """
 
     files: dict[Path, tuple[Name, str]] = field(default_factory=dict)
@@ -41,24 +42,34 @@ class IngressCertificates:
 
     @classmethod
     def of(
-        cls, name: Name, obj: Object, files: SecretFiles, read: Callable[[Name], Object | None]
+        cls,
+        name: Name,
+        obj: Object,
+        files: SecretFiles,
+        get_secret: Callable[[Name], Object | None],
     ) -> "IngressCertificates":
-        """Write the files of an object's Secrets, which `read` returns; raises `OSError`."""
-        made = cls()
+        """Write the TLS Secrets of the Ingress `obj` to files, and index these by host.
+
+        `get_secret` returns a Secret, or None if it does not exist.
+
+        Raises:
+            OSError: a file cannot be written.
+        """
+        certificates = cls()
         for entry in obj["spec"].get("tls", ()):
             if entry.get("secretName"):
                 secret = Name(name.namespace, entry["secretName"])
                 hosts = entry.get("hosts", ())
-                shown = ", ".join(hosts[:3]) + " and others" * (len(hosts) > 3) or "its hosts"
+                hosts_text = ", ".join(hosts[:3]) + " and others" * (len(hosts) > 3) or "its hosts"
                 try:
-                    path = files.certificate(secret, read(secret))
+                    path = files.certificate(secret, get_secret(secret))
                 except ValueError as error:
-                    made.notes.append(_note(str(error), shown))
+                    certificates.notes.append(_note(str(error), hosts_text))
                     continue
-                made.files.setdefault(path, (secret, shown))
+                certificates.files.setdefault(path, (secret, hosts_text))
                 for host in hosts or [""]:
-                    made.named.setdefault(host, []).append(path)
-        return made
+                    certificates.named.setdefault(host, []).append(path)
+        return certificates
 
     def naming(self, host: str) -> Iterator[Path]:
         """Yield the files of the `tls` entries that name `host`, its wildcard, or no host."""
@@ -67,17 +78,19 @@ class IngressCertificates:
 
 
 def candidates(host: str, objects: Collection[IngressCertificates]) -> tuple[tuple[Path, ...], int]:
-    """Return the files to try for a host, and how many of the first ones `tls` names for it.
+    """Return (the certificate files to try for `host`, how many of them `spec.tls` lists for it).
 
-    As with ingress-nginx, any other Secret of these objects serves the host if it is valid for it.
+    The listed files come first. They are followed by the other Secrets of these Ingresses: as with
+    ingress-nginx, any of them serves the host if its certificate is valid for that host.
     """
-    found = dict.fromkeys(path for each in objects for path in each.naming(host))
-    named = min(len(found), CANDIDATES_MAX)
-    for path in (path for each in objects for path in each.files):
-        if len(found) >= CANDIDATES_MAX:
+    # The dict serves as an ordered set.
+    paths = dict.fromkeys(path for ingress in objects for path in ingress.naming(host))
+    listed_count = min(len(paths), CANDIDATES_MAX)
+    for path in (path for ingress in objects for path in ingress.files):
+        if len(paths) >= CANDIDATES_MAX:
             break
-        found[path] = None
-    return tuple(found)[:CANDIDATES_MAX], named
+        paths[path] = None
+    return tuple(paths)[:CANDIDATES_MAX], listed_count
 
 
 def _note(fault: str, hosts: str) -> str:
@@ -85,13 +98,16 @@ def _note(fault: str, hosts: str) -> str:
 
 
 class CertificateChecks:
-    """The results of checking the files of Secrets.
+    """Validates the certificate files of Secrets in batches, and keeps the results.
+
+    Other threads read `lifetimes`, `issuers` and `trust`, so these are replaced, not modified.
 
     Attributes:
-        lifetimes: the dates of usable certificates. It is replaced whole, for other threads.
-        issuers: the dates of the CAs in their chains; it is replaced too.
-        faults: why the others cannot be used.
-        trust: the facts about each `client_ca` with its `client_crl`; it is replaced too.
+        lifetimes: the validity period of each usable certificate.
+        issuers: the validity periods of the CAs in the chains of these certificates.
+        faults: for each unusable file, why it cannot be used.
+        trust: the expiry dates of the CAs and CRLs that verify client certificates, by the pair of
+            files (`client_ca`, `client_crl`).
     """
 
     def __init__(self) -> None:
@@ -101,6 +117,7 @@ class CertificateChecks:
         self.faults: dict[Path, str] = {}
         self.trust: dict[tuple[Path, Path | None], list[TrustFact]] = {}
         self._due: dict[Path, Name] = {}
+        """The files that wait for their check, each with the name of its Secret."""
 
     @property
     def is_behind(self) -> bool:
@@ -121,42 +138,49 @@ class CertificateChecks:
         for _ in range(min(count, len(self._due))):
             path, secret = self._due.popitem()
             try:
-                own, *_ = chain = read_site_certificate(path)
+                leaf, *_ = chain = read_site_certificate(path)
                 if issuers := issuers_of(path, chain):
                     self.issuers = {**self.issuers, path: issuers}
-                lifetimes[path] = Lifetime(path, own.not_valid_before_utc, own.not_valid_after_utc)
+                lifetimes[path] = Lifetime(
+                    path, leaf.not_valid_before_utc, leaf.not_valid_after_utc
+                )
             except ValueError as error:
+                # The Secret's author knows the key `tls.crt`, but not the node's file.
                 reason = str(error).removeprefix(f"{path}: ").replace(str(path), "tls.crt")
                 expected = f"expected a certificate and its key in the Secret {secret}"
                 self.faults[path] = f"{expected}: {reason}"
                 yield secret
-            except Exception:  # This file is checked again after all others.
+            except Exception:
+                # A bug: keep the results so far. `popitem` takes from the end, so this file is
+                # checked again after all others.
                 self.lifetimes = lifetimes
                 self._due = {path: secret, **self._due}
                 raise
         self.lifetimes = lifetimes
 
     def check_trust(self, sites: Sites) -> None:
-        """Read the new CAs and revocation lists of `sites`, and forget those no longer in use."""
-        found = {}
+        """Read the client CAs and CRLs that are new in `sites`, and forget the unused ones."""
+        trust = {}
         for site in sites.special.values():
             if site.client_check is not None and site.client_check.client_ca is not None:
                 from meshlb.config.certificates.trust_reading import read_trust
 
                 files = site.client_check.client_ca, site.client_check.client_crl
-                if files not in found:
-                    found[files] = self.trust.get(files) or read_trust(*files)
-        self.trust = found
+                if files not in trust:
+                    trust[files] = self.trust.get(files) or read_trust(*files)
+        self.trust = trust
 
     def notes(self, certificates: IngressCertificates) -> list[str]:
-        """Return the notes on the Secrets of an Ingress, as far as they have been checked."""
-        listed = certificates.files.items()
-        found = (_note(self.faults[p], hosts) for p, (_, hosts) in listed if p in self.faults)
-        return [*certificates.notes, *found]
+        """Return the warnings about the Secrets of an Ingress, as far as they have been checked."""
+        files = certificates.files.items()
+        fault_notes = (
+            _note(self.faults[path], hosts) for path, (_, hosts) in files if path in self.faults
+        )
+        return [*certificates.notes, *fault_notes]
 
     def keep_only(self, used: Collection[Path]) -> None:
         """Forget the results and queued checks of all files that are not in `used`."""
-        self.lifetimes = {path: each for path, each in self.lifetimes.items() if path in used}
-        self.issuers = {path: each for path, each in self.issuers.items() if path in used}
-        self.faults = {path: each for path, each in self.faults.items() if path in used}
-        self._due = {path: each for path, each in self._due.items() if path in used}
+        self.lifetimes = {path: dates for path, dates in self.lifetimes.items() if path in used}
+        self.issuers = {path: dates for path, dates in self.issuers.items() if path in used}
+        self.faults = {path: fault for path, fault in self.faults.items() if path in used}
+        self._due = {path: secret for path, secret in self._due.items() if path in used}

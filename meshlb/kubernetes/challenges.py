@@ -1,9 +1,11 @@
-"""Recognizes the objects that answer ACME challenges, such as the solvers of cert-manager.
+"""Recognises the objects that answer ACME HTTP-01 challenges, such as cert-manager's solvers.
 
-A solver is a temporary Ingress or route for `/.well-known/acme-challenge/TOKEN`, often in another
-namespace than the site. It gets only those paths: it neither claims its host nor hides a wildcard.
+A solver is a temporary Ingress or HTTPRoute for `/.well-known/acme-challenge/TOKEN`, often in
+another namespace than the host's other objects. It gets only those paths: it does not become the
+owner of its host, and other requests for the host still go to a matching wildcard.
 
-With `shared_hosts` off, it must be in the namespace of the host or of the Gateway.
+With `kubernetes.shared_hosts` off, a solver must be in the namespace that owns the host, or in that
+of the Gateway.
 """
 
 import re
@@ -27,24 +29,26 @@ _is_token_path = re.compile(rf"{re.escape(CHALLENGES)}/[\w-]+", re.ASCII).fullma
 
 
 def is_challenge(route: RouteSettings) -> bool:
-    """Return whether a route is for the path of one token, and leaves that path as it is."""
+    """Return whether a route matches exactly the path of one ACME token, without a rewrite."""
     return bool(route.exact and not route.rewrite and _is_token_path(route.path or ""))
 
 
-def is_solver(host: str, part: HostIngress) -> bool:
-    """Return whether an Ingress serves only ACME challenge paths at `host`."""
-    if not host or "*" in host or part.spec["tls"] or "defaultBackend" in part.spec:
+def is_solver(host: str, ingress: HostIngress) -> bool:
+    """Return whether `ingress`, the part of an Ingress for `host`, serves only ACME challenges."""
+    if not host or "*" in host or ingress.spec["tls"] or "defaultBackend" in ingress.spec:
         return False
-    asked = (key.rpartition("/")[2] for key in part.annotations if key.startswith(PREFIXES))
+    annotation_names = (
+        key.rpartition("/")[2] for key in ingress.annotations if key.startswith(PREFIXES)
+    )
     return (
-        any(paths_in(part.spec))
-        and all(_is_token_path(each.text) for each in paths_in(part.spec))
-        and all(each in _HARMLESS for each in asked)
+        any(paths_in(ingress.spec))
+        and all(_is_token_path(path.text) for path in paths_in(ingress.spec))
+        and all(name in _HARMLESS for name in annotation_names)
     )
 
 
 def with_challenges(site: Site | None, challenges: Site | None) -> Site | None:
-    """Return `site` with the routes of `challenges` before its own."""
+    """Return `site` with the HTTP and HTTPS routes of `challenges` inserted before its own."""
     if challenges is None or not (challenges.plain or challenges.secure):
         return site
     site = site or Site(has_only_challenges=True)

@@ -1,16 +1,18 @@
-"""The Ingress controller of one node: keeps its routes equal to the objects in the mirror.
+"""The Ingress controller of one node: keeps its routes in sync with the objects in Kubernetes.
 
-Each round translates the changed objects and applies the routes. Changes that arrive meanwhile are
-batched for the next round, up to a limit. Certificates are checked when nothing else is due.
+The objects come from the mirror, the node's cache of the API server's objects. The controller works
+in rounds, like a reconcile loop. Each round translates the changed objects and applies the routes.
+Changes that arrive meanwhile are batched for the next round, up to a limit. Certificates are
+checked when there is no other work.
 
-A bug affects only one object or site; see `failures`. If the data plane fails on the new routes,
-the changed sites are applied in halves until the faulty ones are found. Whatever has failed is
-tried again after a growing pause, and other changes do not wait for that.
+A bug affects only one object or site (the routes and certificates of one host); see `failures`. If
+the data plane fails on the new routes, the changed sites are bisected until the faulty ones are
+found. A faulty site is held back: it keeps its last good routes, or answers 503 if it is new or may
+have got a stricter access rule. Whatever has failed is retried with a backoff, and other changes do
+not wait for that.
 
-The *mirror* is the node's copy of the API server's objects. A *site* is the routes and certificates
-of one host. A faulty site is *held back*: it keeps its last good routes, or answers 503 if it is
-new or may have got a stricter access rule. `Contained` and `failed.contained` report an exception
-and suppress it, so the code after their block runs in that case too.
+`Contained` and `failed.contained` report an exception and suppress it, so the code after their
+block runs in that case too.
 
 `_note_change` marks an object as dirty and wakes `run`. Its `_round` calls `translate`, which feeds
 the dirty objects to the translator's thread, and then `_apply_usable`.
@@ -66,21 +68,22 @@ RETRY_S: Final = 2.0
 """The pause after the file for a Secret could not be written."""
 
 ROUND_ROUTES_MAX: Final = 200
-"""About how many routes are applied in one step. Clients wait for a step, so more take several."""
+"""Roughly the most routes in one round. Clients stall during a round, so more take several."""
 
 ROUND_CERTIFICATES_MAX: Final = 50
-"""How many certificates are checked before the next change of objects gets its turn."""
+"""How many certificates are checked in one batch; changed objects wait until it is done."""
 
 SEARCH_STEPS_MAX: Final = 32
 """The most attempts in one round to apply held-back sites; that finds one faulty site in 30,000."""
 
 _Apply = Callable[[], Awaitable[None]]
+"""A callback that puts `IngressController.routes` in force, or raises `ConfigError`."""
 
 log = structlog.get_logger()
 
 
 def _watch_scopes(settings: KubernetesSettings) -> list[WatchScope]:
-    """Return the collections that a controller needs."""
+    """Return the (kind, namespace) pairs that the translation needs; "" is all namespaces."""
     kinds = (INGRESSES, SERVICES, SLICES, SECRETS)
     scopes = [(kind, namespace) for namespace in settings.namespaces or [""] for kind in kinds]
     if settings.default_certificate is not None:
@@ -97,10 +100,12 @@ def _watch_scopes(settings: KubernetesSettings) -> list[WatchScope]:
 
 
 def _without_addresses(obj: Object | None) -> Object | None:
+    """Return an Ingress without its status addresses, which do not affect its routes."""
     return obj and {**obj, "addresses": None}
 
 
 def _is_served(kind: Kind, obj: Object, classes: Collection[str | None]) -> bool:
+    """Return whether `obj` is for this controller: any object but an Ingress of another class."""
     return kind is not INGRESSES or obj.get("class") in classes
 
 
@@ -110,9 +115,9 @@ class IngressController:
     Attributes:
         routes: the routes that are in force, or are being applied.
         findings: which objects are rejected or only partly applied, and why.
-        gateway_summary: the same in short, for the objects of the Gateway API.
+        gateway_summary: a summary of those findings for the objects of the Gateway API.
         certificates: the results of checking the sites' certificates.
-        applied: set once the node has routes for the objects.
+        applied: an event that is set once the node has applied its first routes.
     """
 
     def __init__(self, mirror: Mirror, settings: Settings, folder: Path) -> None:
@@ -120,9 +125,10 @@ class IngressController:
         assert settings.kubernetes is not None
         self._mirror = mirror
         self._settings = settings.kubernetes
+        # No object may route to the ports of the admin API or of the Redis clients.
         binds = (settings.admin.bind, settings.redis_clients and settings.redis_clients.bind)
-        own_ports = [each.port for each in binds if isinstance(each, Address)]
-        default = self._settings.default_certificate
+        own_ports = [bind.port for bind in binds if isinstance(bind, Address)]
+        default_certificate = self._settings.default_certificate
         self._translator = IngressTranslator(
             HostTranslator(
                 SecretFiles(folder / "secrets"),
@@ -131,15 +137,19 @@ class IngressController:
                 is_in_cluster=self._settings.api is None,
             ),
             shares_hosts=self._settings.shared_hosts,
-            default=None if default is None else Name(*default.split("/")),
+            default=None if default_certificate is None else Name(*default_certificate.split("/")),
             settings=self._settings,
         )
         self.certificates = self._translator.checks
+
         self._dirty = ChangedObjects()
+        """The objects that have changed in the mirror, but were not fed to the translator yet."""
         self._dirty_gateway_objects: set[tuple[Kind, Name]] = set()
         self._unlisted_policies: set[str] = set()
+        """The namespaces whose BackendTLSPolicies are unknown, as the translator last saw them."""
         self._config = ControllerConfig()
         self._file_pools = frozenset(settings.pools)
+        """The names of the pools in the node's configuration file."""
         self._secrets: frozenset[Name] | None = None
         self._reports = IngressReports(mirror, self._settings, settings.node.name)
         self.routes = self._translator.routes
@@ -149,6 +159,7 @@ class IngressController:
         self._wakeup = trio.Event()
         self._fault = self._certificate_fault = self._config_error = ""
         self._in_force: IngressRoutes | None = None
+        """The routes that `run` has last applied successfully; None before the first success."""
         self._pending: dict[tuple[Kind, Name], Object | None] = {}
         """The changed objects that may not be in force yet; None for a deleted one. After a
         failure, they show which sites may have got stricter access rules."""
@@ -156,12 +167,14 @@ class IngressController:
         """The sites that are held back because of their translation."""
         self._apply_failed: set[str] = set()
         """The sites that are held back because the data plane has failed on them."""
+
         mirror.listeners.append(self._note_change)
         mirror.on_unlisted = self._note_unlisted
         scopes = _watch_scopes(self._settings)
         if (service := self._settings.status_service) is not None:
             scopes.append((SERVICES, service.partition("/")[0]))
-        # The IngressClass and the ConfigMap may vanish when the old controller is uninstalled.
+        # The IngressClass and the ConfigMap may be deleted when the previous Ingress controller is
+        # uninstalled, so the mirror keeps their last versions.
         mirror.retained.add((INGRESS_CLASSES, Name("", self._settings.ingress_class or "")))
         if self._settings.config_map is not None:
             name = Name(*self._settings.config_map.split("/"))
@@ -176,7 +189,7 @@ class IngressController:
         return "; ".join(filter(None, (fault, self._deletion_fault())))
 
     def _deletion_fault(self) -> str:
-        """Name the deleted objects that this node still uses, and that a new node would lack."""
+        """Describe the deleted objects that this node still uses, but a new node would lack."""
         faults = []
         for kind, name in self._mirror.deleted:
             if kind is not INGRESS_CLASSES:
@@ -184,7 +197,7 @@ class IngressController:
                     f"the ConfigMap {name} is missing; this node keeps its last version, but a new"
                     " node rejects all objects: create it again, or change `kubernetes.config_map`"
                 )
-            elif any(not each["class"] for each in self.findings.objects.values()):
+            elif any(not ingress["class"] for ingress in self.findings.objects.values()):
                 faults.append(
                     f"the default IngressClass {name.name} is missing, so a new node serves no"
                     " Ingress without a class: create it again, or set their `ingressClassName`"
@@ -192,13 +205,18 @@ class IngressController:
         return "; ".join(sorted(faults))
 
     def complete(self, settings: Settings) -> Settings:
-        """Return the file's `settings` plus `routes`; retranslate if its pool names changed."""
+        """Return `settings`, which come from the configuration file, with `routes` added.
+
+        If the names of the file's pools have changed, this also starts a new translation, because
+        those pools replace generated pools of the same name.
+        """
         if (names := frozenset(settings.pools)) != self._file_pools:
             self._file_pools = names
             self._wakeup.set()
         return self.routes.add_to(settings)
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
+        """Mark an object as dirty and wake `run`, if its change can affect the routes."""
         if GATEWAY_KINDS.get(kind.name) is kind and without_status(old) != without_status(new):
             self._dirty_gateway_objects.add((kind, name))
         elif kind is SERVICES and old != new:  # Its addresses may be those of a Gateway.
@@ -208,34 +226,45 @@ class IngressController:
         elif kind is INGRESSES and _without_addresses(old) != _without_addresses(new):
             self._dirty.ingresses.add(name)
         elif kind is INGRESS_CLASSES:
+            # The default class may have changed, which decides who serves Ingresses without a
+            # class.
             for ingress, obj in self._mirror.all(INGRESSES):
                 self._dirty.ingresses.add(ingress)
                 if ingress not in self._translator.objects.ingresses:  # It may be ours now.
                     self._pending[INGRESSES, ingress] = obj
         elif str(name) != self._settings.config_map or kind is not config_map_named(name.name):
-            return
+            return  # It is not the controller's ConfigMap either.
         self._pending[kind, name] = new
         self._wakeup.set()
 
     def _note_unlisted(self) -> None:
+        """Wake `run` if the set of namespaces with unknown BackendTLSPolicies has changed."""
         if self._mirror.unlisted(BACKEND_TLS_POLICIES) != self._unlisted_policies:
             self._wakeup.set()
 
     def _feed_unlisted(self) -> None:
-        """Tell the translator in which namespaces a BackendTLSPolicy may exist unseen."""
+        """Tell the translator which namespaces' BackendTLSPolicies have not been listed yet."""
         unlisted = self._mirror.unlisted(BACKEND_TLS_POLICIES)
-        for each in unlisted ^ self._unlisted_policies:
-            self._translator.gateway.put(unlisted_in(each), {} if each in unlisted else None)
+        # Add or remove a marker object for each namespace that has entered or left the set.
+        for namespace in unlisted ^ self._unlisted_policies:
+            self._translator.gateway.put(
+                unlisted_in(namespace), {} if namespace in unlisted else None
+            )
         self._unlisted_policies = unlisted
 
     def _is_default_class(self) -> bool:
         """Return whether our class is the default; if it was deleted, only while no other is."""
-        own = Name("", self._settings.ingress_class or "")
-        defaults = {name for name, each in self._mirror.all(INGRESS_CLASSES) if each["is_default"]}
-        is_deleted = (INGRESS_CLASSES, own) in self._mirror.deleted
-        return defaults == {own} if is_deleted else own in defaults
+        own_class = Name("", self._settings.ingress_class or "")
+        defaults = {
+            name
+            for name, ingress_class in self._mirror.all(INGRESS_CLASSES)
+            if ingress_class["is_default"]
+        }
+        is_deleted = (INGRESS_CLASSES, own_class) in self._mirror.deleted
+        return defaults == {own_class} if is_deleted else own_class in defaults
 
     def _own_classes(self) -> set[str | None]:
+        """Return the classes that this node serves; "" stands for Ingresses without a class."""
         return {self._settings.ingress_class, *([""] if self._is_default_class() else [])}
 
     def _feed_changes(self) -> None:
@@ -246,14 +275,16 @@ class IngressController:
         changed = self._translator.changed
         classes = self._own_classes()
 
-        def feed(kind: Kind, name: Name, known: dict[Name, Object], names: set[Name]) -> None:
+        def feed(
+            kind: Kind, name: Name, translator_objects: dict[Name, Object], changed_names: set[Name]
+        ) -> None:
             obj = self._mirror.get(kind, name)
             if obj is None or not _is_served(kind, obj, classes):
-                if known.pop(name, None) is not None:
-                    names.add(name)
-            elif known.get(name) is not obj:
-                known[name] = obj
-                names.add(name)
+                if translator_objects.pop(name, None) is not None:
+                    changed_names.add(name)
+            elif translator_objects.get(name) is not obj:
+                translator_objects[name] = obj
+                changed_names.add(name)
 
         for name in dirty.ingresses:
             feed(INGRESSES, name, objects.ingresses, changed.ingresses)
@@ -266,13 +297,15 @@ class IngressController:
             object_id = ObjectId(kind.name, name)
             obj = self._mirror.get(kind, name)
             retry = partial(self._dirty_gateway_objects.add, (kind, name))
-            sites = partial(self._translator.sites_named_by, {object_id: obj} if obj else {})
-            with self._translator.failed.contained(("take", object_id), retry, sites):
+            affected_sites = partial(
+                self._translator.sites_named_by, {object_id: obj} if obj else {}
+            )
+            with self._translator.failed.contained(("take", object_id), retry, affected_sites):
                 self._translator.gateway.put(object_id, obj)
         self._dirty_gateway_objects.clear()
 
     def _feed_config(self) -> None:
-        """Give the translator the controller's ConfigMap, and log what is not applied of it."""
+        """Give the translator the controller's ConfigMap, and log the options that it ignores."""
         if self._settings.config_map is None:
             return
         name = Name(*self._settings.config_map.split("/"))
@@ -284,6 +317,8 @@ class IngressController:
 
     async def translate(self, routes_max: float = math.inf) -> None:
         """Wait until the objects are known, and translate those that have changed.
+
+        The translator stops after about `routes_max` routes, and keeps the remaining work queued.
 
         Raises:
             OSError: the file for a Secret cannot be written.
@@ -301,6 +336,7 @@ class IngressController:
             self._mirror.use_secrets(secrets)
 
     def _collect_findings(self) -> None:
+        """Copy the translator's rejections and warnings to `findings`, and log the new ones."""
         if (findings := self._translator.findings) is not self.findings:
             self._log_changes(findings)
             if findings.gateway is not self.findings.gateway:
@@ -324,12 +360,13 @@ class IngressController:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keep_running, "Kubernetes status", self._keep_reporting, is_writer)
             self._in_force = None
-            pause_s = PAUSE_S_MIN
+            backoff_s = PAUSE_S_MIN
             retry_at = math.inf
+            # After a failure, `retry_at` is when the failed steps are queued again.
             while True:
                 if (began_at := trio.current_time()) >= retry_at:
                     self._translator.failed.retry()
-                    pause_s = min(2 * pause_s, PAUSE_S_MAX)
+                    backoff_s = min(2 * backoff_s, PAUSE_S_MAX)
                     retry_at = math.inf
                 self._wakeup = trio.Event()
                 try:
@@ -338,16 +375,18 @@ class IngressController:
                     self._set_fault(f"cannot apply the Ingress objects: {error}")
                     await trio.sleep(RETRY_S)
                     continue
+
                 if succeeded and self._translator.is_behind:
+                    # More work is queued: let requests be served, and then run another round.
                     await pause_after_step(began_at)
                     self._wakeup.set()
-                with Contained(PART) as tidying:
+                with Contained(PART) as clean_up:
                     if succeeded and not self._translator.is_behind:
                         await self._tidy_up()
-                if self._fault or tidying.has_failed:
-                    retry_at = min(retry_at, trio.current_time() + pause_s)
+                if self._fault or clean_up.has_failed:
+                    retry_at = min(retry_at, trio.current_time() + backoff_s)
                 else:
-                    pause_s = PAUSE_S_MIN
+                    backoff_s = PAUSE_S_MIN
                     retry_at = math.inf
                 with trio.move_on_at(retry_at):
                     await self._wakeup.wait()
@@ -356,20 +395,28 @@ class IngressController:
         """Translate and apply the changes; return False if the whole round has failed."""
         translator = self._translator
         failed = self._translator.failed
-        # A site that stops being held back must not be served from a half-done translation.
+        # Translate without a limit in the first round, and after a failure: a site that stops being
+        # held back must not be served from a half-done translation.
         all_at_once = self._in_force is None or bool(self._translation_failed)
         step = "translate", "the latest changes"
         with failed.contained(step, retry=lambda: None, sites=self._pending_sites):
             await self.translate(math.inf if all_at_once else ROUND_ROUTES_MAX)
         succeeded = not failed.has_failed(step)
+        # If the whole translation has failed, the sites that were held back stay so.
         self._translation_failed = failed.held | (set() if succeeded else self._translation_failed)
+
+        # Even then, a node that is serving applies routes, so that sites which may have got a
+        # stricter access rule answer 503.
         if succeeded or self.applied.is_set():
             succeeded &= await self._apply_usable(translator.routes, apply)
         if succeeded:
             self._reports.in_force = self.findings.gateway
             self.applied.set()
             if not translator.is_behind and not self._wakeup.is_set():
-                self._pending.clear()  # A site that answers 503 goes on doing so while held back.
+                # All changes are processed. A site that answers 503 because of one of them goes on
+                # doing so while it is held back.
+                self._pending.clear()
+
         if succeeded and not failed and not self._apply_failed:
             self._fault = self._config_error = ""
         else:
@@ -379,23 +426,28 @@ class IngressController:
         return succeeded
 
     def _pending_objects(self) -> dict[ObjectId, Object]:
-        """Return the pending routes and Ingresses, and the Ingresses whose logins are pending."""
-        known = self._translator.objects.ingresses
+        """Return the Ingresses and Gateway API routes whose changes may not be in force yet.
+
+        An Ingress also counts if its Secret with passwords or client CAs has changed.
+        """
+        ingresses = self._translator.objects.ingresses
         classes = self._own_classes()
-        found = {
+        pending = {
             ObjectId(INGRESSES.name, name): obj
-            for name, obj in known.items()
+            for name, obj in ingresses.items()
             for secret in login_secrets(obj["annotations"])
             if (SECRETS, Name(name.namespace, secret)) in self._pending
         }
         for (kind, name), obj in self._pending.items():
-            is_own = kind is INGRESSES and obj and (name in known or obj["class"] in classes)
-            if obj and (is_own or kind.name in ROUTE_KINDS):
-                found[ObjectId(kind.name, name)] = obj
-        return found
+            is_own_ingress = (
+                kind is INGRESSES and obj and (name in ingresses or obj["class"] in classes)
+            )
+            if obj and (is_own_ingress or kind.name in ROUTE_KINDS):
+                pending[ObjectId(kind.name, name)] = obj
+        return pending
 
     def _may_restrict_all(self) -> bool:
-        """Return whether the controller's ConfigMap is pending, and has an access rule."""
+        """Return whether the controller's ConfigMap has a pending change, and restricts access."""
         return any(
             kind is config_map_named(name.name)
             and bypassed_access_rule((), ControllerConfig.of(obj))
@@ -404,14 +456,14 @@ class IngressController:
         )
 
     def _pending_sites(self) -> set[str]:
-        """Return the sites that the pending objects may restrict or add; if in doubt, all."""
+        """Return the sites that the pending changes may restrict or add; after a bug, all sites."""
         with Contained(PART):
             if not self._may_restrict_all():
                 return self._translator.sites_named_by(self._pending_objects())
         return set(self.routes.sites.hosts)
 
     async def _restricted_among(self, keys: set[str]) -> set[str]:
-        """Return those of the sites that may have got a stricter access rule; if in doubt, all."""
+        """Return those of the sites `keys` that may have a stricter access rule; if unsure, all."""
         with Contained(PART), suppress(OSError):
             if keys and not self._may_restrict_all():
                 changed = self._pending_objects()
@@ -419,13 +471,14 @@ class IngressController:
         return keys
 
     async def _apply_usable(self, wanted: IngressRoutes, apply: _Apply) -> bool:
-        """Apply `wanted` but for its faulty sites; return False if even that fails."""
+        """Apply `wanted`, but hold back its faulty sites; return False if even that fails."""
         last_good = self.routes
 
         async def apply_without(keys: set[str]) -> bool:
             routes = wanted.holding_back(self._translation_failed | keys, last_good, restricted)
             return await self._try_apply(routes, apply)
 
+        # First hold back only the sites that are known to fail, and else all changed sites too.
         suspects = {key for key in self._apply_failed if key in wanted.sites.hosts}
         restricted = await self._restricted_among(self._translation_failed | suspects)
         if not await apply_without(suspects):
@@ -433,9 +486,11 @@ class IngressController:
             restricted = await self._restricted_among(self._translation_failed | suspects)
             if not await apply_without(suspects):
                 return False
-        # Bisect: each group that can be applied is removed from this set in place.
+
+        # Bisect the suspects. `_apply_failed` is the same set, so it shrinks with each group that
+        # can be applied.
         self._apply_failed = suspects
-        # In a fixed order, many faulty sites could use up the attempts of every round.
+        # Shuffle: in a fixed order, many faulty sites could use up the attempts of every round.
         groups = [random.sample([*suspects], len(suspects))] if suspects else []
         for _ in range(SEARCH_STEPS_MAX):
             if not groups:
@@ -448,7 +503,11 @@ class IngressController:
         return True
 
     async def _try_apply(self, routes: IngressRoutes, apply: _Apply) -> bool:
-        """Put `routes` in force; if that fails, keep the good ones, which reloads use too."""
+        """Put `routes` in force, and return whether that has succeeded.
+
+        After a failure `self.routes` has the last good routes again, because a reload of the
+        configuration file uses them too.
+        """
         if routes is self._in_force:
             return True
         last_good = self.routes
@@ -465,8 +524,8 @@ class IngressController:
         return False
 
     async def _tidy_up(self) -> None:
-        """Remove old files, and check at least some certificates, until objects change."""
-        if not self._apply_failed:  # Their last good versions may need the old files.
+        """Remove unused files, then check certificates until done, or until an object changes."""
+        if not self._apply_failed:  # Held-back sites may still need the old files.
             await in_own_thread(self._translator.remove_leftovers)
         while self.certificates.is_behind:
             await in_own_thread(self._translator.check_certificates, ROUND_CERTIFICATES_MAX)
@@ -475,6 +534,7 @@ class IngressController:
                 return
 
     async def _keep_reporting(self, is_writer: Callable[[], bool]) -> None:
+        """Write statuses and Events to the API server, once the first routes are in force."""
         await self.applied.wait()
         await self._reports.run(lambda: self.findings if is_writer() else None)
 
@@ -484,6 +544,7 @@ class IngressController:
         self._fault = fault
 
     def _log_changes(self, new: IngressFindings) -> None:
+        """Log what differs between `findings` and `new`: rejections, warnings and objects."""
         old = self.findings
         for name, reason in new.rejected.items():
             if old.rejected.get(name) != reason:
@@ -491,15 +552,18 @@ class IngressController:
         for name, notes in new.notes.items():
             if old.notes.get(name) != notes:
                 log.warning("Ingress only partly applied", ingress=str(name), notes=notes)
-        differ = differing(old.objects, new.objects)
-        added = [name for name in differ if name not in old.objects]
-        removed = [name for name in differ if name not in new.objects]
+        differences = differing(old.objects, new.objects)
+        added = [name for name in differences if name not in old.objects]
+        removed = [name for name in differences if name not in new.objects]
         changed = [
             name
-            for name, each in differ.items()
-            if each is not None
+            for name, ingress in differences.items()
+            if ingress is not None
             and name in old.objects
-            and any(each[part] != old.objects[name][part] for part in ("spec", "annotations"))
+            and any(
+                ingress[section] != old.objects[name][section]
+                for section in ("spec", "annotations")
+            )
         ]
         if added or removed or changed:
             log.info(

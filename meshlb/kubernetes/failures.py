@@ -1,7 +1,11 @@
-"""Limits a bug in the translation of objects to the step that has failed, until it is repeated.
+"""Confines a bug in the translation of Kubernetes objects to the step that has failed.
 
-Where it can, a step goes on with a substitute for one object: its last good version, or a version
-whose paths answer 503. Otherwise its sites are *held back*; see `IngressRoutes.holding_back`.
+Each step, such as reading one Ingress, runs in a `FailedSteps.contained` block. An exception there
+is reported and suppressed, and the step is remembered until a retry succeeds.
+
+Where it can, the translation goes on with a substitute for the object: its last good version, or a
+version whose paths answer 503. Otherwise the affected sites (hosts) are held back, which means that
+they keep their last good routes or answer 503; see `IngressRoutes.holding_back`.
 """
 
 from collections.abc import Callable
@@ -12,16 +16,24 @@ from meshlb.logs.bugs import report_bug
 from meshlb.records import dataclass
 
 PART: Final = "Kubernetes objects"
+"""The name under which these bugs are reported."""
 BUG_REASON: Final = "meshlb has failed to translate it, which is a bug; see the node's log"
 HOST_STEP: Final = "translate host"
 
 StepId = tuple[str, object]
-"""What a step does, and its subject."""
+"""A step's action and the subject that it acts on, such as ("read", the name of an Ingress)."""
 
 
 @dataclass(slots=True)
 class StepAttempt:
-    """A block like `Contained`, which stays in `failed` until its step succeeds."""
+    """A context manager for one attempt of a step; it reports and suppresses a bug's exception.
+
+    Attributes:
+        failed: the registry of failed steps. A failure adds this attempt; a success removes it.
+        retry: queues the step again.
+        sites: returns the keys of the sites to hold back if the step fails.
+        held: the result of that call, once the step has failed.
+    """
 
     failed: dict[StepId, "StepAttempt"]
     step: StepId
@@ -36,6 +48,7 @@ class StepAttempt:
         if error is None:
             self.failed.pop(self.step, None)
         if not isinstance(error, Exception) or isinstance(error, OSError):
+            # A success, a cancellation or a failed write to the disk is not a bug.
             return False
         action, subject = self.step
         if action == HOST_STEP:
@@ -59,7 +72,7 @@ class FailedSteps:
     @property
     def held(self) -> set[str]:
         """The keys of the sites whose translation may be incomplete."""
-        return {key for each in self._failed.values() for key in each.held}
+        return {key for attempt in self._failed.values() for key in attempt.held}
 
     @property
     def subjects(self) -> set[str]:
@@ -69,11 +82,13 @@ class FailedSteps:
     def contained(
         self, step: StepId, retry: Callable[[], object], sites: Callable[[], set[str]] = set
     ) -> StepAttempt:
-        """Return a block for a step. An `OSError` is not a bug, and passes through it.
+        """Return a context manager that suppresses a bug's exception, and records `step` as failed.
+
+        An `OSError` is not a bug, and propagates.
 
         Args:
             retry: queues the step again.
-            sites: returns the sites to hold back if it fails.
+            sites: returns the keys of the sites to hold back if the step fails; by default none.
         """
         return StepAttempt(self._failed, step, retry, sites)
 
@@ -82,10 +97,10 @@ class FailedSteps:
         return step in self._failed
 
     def forget(self, step: StepId) -> None:
-        """Forget a step whose subject is gone."""
+        """Forget the failure of a step whose object or host no longer exists."""
         self._failed.pop(step, None)
 
     def retry(self) -> None:
         """Queue all failed steps again."""
-        for each in self._failed.values():
-            each.retry()
+        for attempt in self._failed.values():
+            attempt.retry()

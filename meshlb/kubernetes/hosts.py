@@ -3,13 +3,13 @@
 The package `translation` converts Ingress objects, both for `meshlb import` and for nodes. A node
 applies the result without review, and cannot trust an Ingress's author, so this module adds rules:
 
-- The schema validates every value, and an object with an invalid one is **rejected**.
-- An object can name nothing of the node's own: no file, neither its admin API nor its loopback.
+- The schema validates every value, and an object with an invalid one is rejected.
+- An object cannot refer to the node's own resources: its files, admin API or loopback addresses.
 - A pool is named after its Service, so that no other object can move its sessions.
 
-`parts_of` splits an Ingress into one `HostIngress` for each host. `HostTranslator.translate` takes
-all parts of one host and calls `translate_host`, which gets pools and the files of Secrets from
-`_NodeSurroundings`. This module must not know other hosts, nor where objects come from.
+`parts_of` splits an Ingress into parts, one `HostIngress` for each host. `HostTranslator.translate`
+takes all parts of one host and calls `translate_host`, which gets pools and the files of Secrets
+from `_NodeSurroundings`. This module must not know other hosts, nor where objects come from.
 
 Several objects may share a pool. `add_pool` merges the settings that they request, and
 `overridden_settings` describes those that an older object has overridden.
@@ -65,12 +65,13 @@ __all__ = [
 ]
 
 ANNOTATIONS_MAX: Final = 256
-"""The most annotations for controllers in an object; ingress-nginx knows half as many."""
+"""The most annotations for Ingress controllers in one object; ingress-nginx has half as many."""
 
 ANNOTATION_CHARACTERS_MAX: Final = 2 << 20
 """The most characters in an object's annotations, counted again for each of its hosts.
 
-The API server accepts 256 KiB in one object. Beyond this limit or the one above, it is rejected.
+The API server accepts 256 KiB in one object. An object that exceeds this limit or `ANNOTATIONS_MAX`
+is rejected.
 """
 
 CERTIFICATES_MAX: Final = 32
@@ -78,11 +79,13 @@ CERTIFICATES_MAX: Final = 32
 
 
 class IngressEntry(NamedTuple):
-    """A route of an Ingress, with the facts that decide whether an HTTPRoute may come before it.
+    """A route made from an Ingress, with what is needed to order it among a host's HTTPRoutes.
 
     Attributes:
-        match: the options for its path.
-        path: None if it is for the whole host, or redirects to HTTPS.
+        owner: the name of the Ingress.
+        match: the route options that match its path, such as `path` and `exact`.
+        path: the Ingress path that it was made from; None if the route is for the whole host, or
+            redirects to HTTPS.
         is_restricted: whether it may refuse clients, as by an access rule or a rate limit.
     """
 
@@ -94,7 +97,9 @@ class IngressEntry(NamedTuple):
 
 
 def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
+    """Return the `IngressEntry` for `route`, the validated form of `draft`."""
     if (location := draft.location) is None:
+        # The route does not come from a path of the Ingress.
         match: Options = {
             key: draft.options[key] for key in ("path", "exact") if key in draft.options
         }
@@ -109,18 +114,18 @@ def _entry_of(draft: RouteDraft, route: RouteSettings) -> IngressEntry:
 
 @dataclass(slots=True)
 class HostRoutes:
-    """The translation for one host.
+    """The routes and pools that result from the Ingress objects of one host.
 
     Attributes:
         plain: the routes for clients without TLS, in order; they may include aliases of the host.
         secure: the routes for clients with TLS.
-        entries: the plain and the secure routes without those of aliases.
+        entries: (the plain routes, the secure routes), without those of aliases.
         requested: for each of `pools`, the objects that use it, with the settings that each asks
             for.
-        passthrough: the pool to which TLS is passed through; None: it ends at the nodes.
+        passthrough: the pool to which TLS is passed through; None if the nodes terminate TLS.
         client_check: the host's own requirements for client certificates, if any.
-        rejected: why objects are not served.
-        notes: the parts of objects that have no effect.
+        rejected: for each Ingress that is not served, the reason.
+        notes: for each other Ingress, warnings about its settings that have no effect.
     """
 
     plain: Sequence[RouteSettings] = ()
@@ -136,12 +141,17 @@ class HostRoutes:
 
 @dataclass(frozen=True, slots=True)
 class HostTranslator:
-    """Translates hosts. Its methods block.
+    """Translates the Ingress objects of one host at a time. Its methods block.
 
     Attributes:
-        own_ports: ports at which this node trusts clients on its own machine.
-        is_in_cluster: the node can reach the addresses of Services.
-        file_pools: the pools in the node's file, which replace those of the same names.
+        files: writes Secrets to files.
+        allows_snippets: whether annotations may contain directives of nginx.
+        own_ports: the ports of the admin API and for Redis clients, to which no pool may lead,
+            because the node trusts clients on its own machine there.
+        config: the controller's ConfigMap.
+        is_in_cluster: whether the node can reach the cluster IPs of Services.
+        file_pools: the pools in the node's configuration file, which replace generated pools of
+            the same names.
     """
 
     files: SecretFiles
@@ -160,64 +170,71 @@ class HostTranslator:
         faulty: dict[Name, Finding] = {}
         # Translate again, with the faulty objects rejected, until the schema finds no new one.
         while True:
-            node = _NodeSurroundings(self)
-            count = len(faulty)
-            draft = translate_host(host, objects, node, self.config, faulty)
-            sides = _routes_of(draft, faulty)  # (HTTP routes, HTTPS routes)
-            if len(faulty) == count:
+            surroundings = _NodeSurroundings(self)
+            faulty_count = len(faulty)
+            draft = translate_host(host, objects, surroundings, self.config, faulty)
+            tables = _routes_of(draft, faulty)  # (HTTP routes, HTTPS routes)
+            if len(faulty) == faulty_count:
                 break
-        made = HostRoutes(
-            [each.settings for each in sides[0]],
-            [each.settings for each in sides[1]],
-            [[each for each in side if (each.settings.host or "") == host] for side in sides],
+
+        host_routes = HostRoutes(
+            [entry.settings for entry in tables[0]],
+            [entry.settings for entry in tables[1]],
+            [[entry for entry in table if (entry.settings.host or "") == host] for table in tables],
         )
-        made.passthrough = PoolName(draft.passthrough) if draft.passthrough else None
+        host_routes.passthrough = PoolName(draft.passthrough) if draft.passthrough else None
         if draft.client_check:
-            made.client_check = ClientCheckSettings.model_validate(draft.client_check)
-        routes = (*made.secure, *made.plain)
-        used = {made.passthrough, *(name for route in routes for name in route.pools)}
-        used.update(route.auth.pool for route in routes if route.auth is not None)
-        for ingress, name, pool in node.pools:
-            if name in used and ingress not in draft.rejected:
-                add_pool(made.pools, name, pool)
-                made.requested.setdefault(name, []).append((ingress, pool))
-        # The cookie pools of one Service port follow each other's sessions.
-        for cookies in node.cookies.values():
-            for name in cookies.keys() & made.pools.keys():
-                made.pools[name] = with_related(
-                    made.pools[name], islice(cookies.items(), RELATED_MAX)
+            host_routes.client_check = ClientCheckSettings.model_validate(draft.client_check)
+
+        # Keep only the pools that the final routes use.
+        routes = (*host_routes.secure, *host_routes.plain)
+        used_pools = {host_routes.passthrough, *(name for route in routes for name in route.pools)}
+        used_pools.update(route.auth.pool for route in routes if route.auth is not None)
+        for ingress, name, pool in surroundings.pools:
+            if name in used_pools and ingress not in draft.rejected:
+                add_pool(host_routes.pools, name, pool)
+                host_routes.requested.setdefault(name, []).append((ingress, pool))
+
+        # Pools with different cookies for one Service port honour each other's cookies.
+        for cookies in surroundings.cookies.values():
+            for name in cookies.keys() & host_routes.pools.keys():
+                host_routes.pools[name] = with_related(
+                    host_routes.pools[name], islice(cookies.items(), RELATED_MAX)
                 )
-        made.rejected = {name: str(finding) for name, finding in draft.rejected.items()}
+
+        host_routes.rejected = {name: str(finding) for name, finding in draft.rejected.items()}
         for ingress, findings in draft.findings.items():
-            if findings and ingress not in made.rejected:
-                made.notes[ingress] = list(map(str, findings))
-        return made
+            if findings and ingress not in host_routes.rejected:
+                host_routes.notes[ingress] = list(map(str, findings))
+        return host_routes
 
     def service_pool(
-        self, service: Name, known: Object, port: str, options: Options
+        self, service: Name, service_object: Object, port: str, options: Options
     ) -> tuple[PoolName, PoolSettings]:
-        """Return the pool for a port of a Service, for objects of any kind.
+        """Return (name, settings) of the pool for a port of a Service, also for Gateway API routes.
 
         Args:
-            known: the Service; empty if it does not exist.
+            service_object: the trimmed Service; empty if it does not exist.
 
         Raises:
             RejectedError: the schema refuses an option, or the Service leads to the node itself.
         """
-        return _NodeSurroundings(self).pool_for(service, known, port, options)
+        return _NodeSurroundings(self).pool_for(service, service_object, port, options)
 
 
 class _NodeSurroundings:
     """The callbacks by which `translate_host` gets pools for Services, and files for Secrets.
 
-    It implements `Surroundings` for one translation of one host, and records the pools.
+    It implements the protocol `Surroundings` for one translation of one host, and records the pools
+    that were requested.
 
     Attributes:
-        pools: (Ingress, pool name, settings) for each pool that was asked for.
-        cookies: for each Service and port number, the names of the cookies of its pools.
+        pools: (Ingress, pool name, settings) for each pool that was requested.
+        cookies: maps (Service, port number) to {pool name: the name of its affinity cookie}.
     """
 
     is_reviewed = False
+    """False, as no operator reads the warnings before the routes are used."""
 
     def __init__(self, translator: HostTranslator) -> None:
         self._files = translator.files
@@ -235,28 +252,32 @@ class _NodeSurroundings:
         return self._files.authorities(*_own_secret(ingress, secret))
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
-        place = Name(ingress.name.namespace, service)
-        known = ingress.services.get(service, {})
-        name, settings = self.pool_for(place, known, port, pool)
+        service_name = Name(ingress.name.namespace, service)
+        service_object = ingress.services.get(service, {})
+        name, settings = self.pool_for(service_name, service_object, port, pool)
         self.pools.append((ingress.name, name, settings))
         if settings.sticky and (rule := settings.sticky[0]).by is StickyBy.COOKIE:
-            self.cookies.setdefault((place, spellings_of(known, port)[0]), {})[name] = rule.key_name
+            # The first spelling of a port is its number.
+            self.cookies.setdefault((service_name, spellings_of(service_object, port)[0]), {})[
+                name
+            ] = rule.key_name
         return name
 
     def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
+        """Return whether the configuration file has a pool that replaces this Service's pool."""
         if not self._file_pools:
             return False
-        place = Name(ingress.name.namespace, service)
-        known = ingress.services.get(service, {})
+        service_name = Name(ingress.name.namespace, service)
+        service_object = ingress.services.get(service, {})
         try:
-            return self.pool_for(place, known, port, pool)[0] in self._file_pools
+            return self.pool_for(service_name, service_object, port, pool)[0] in self._file_pools
         except RejectedError:  # `service_pool` raises it again.
             return False
 
     def pool_for(
-        self, place: Name, known: Object, port: str, options: Options
+        self, service_name: Name, service_object: Object, port: str, options: Options
     ) -> tuple[PoolName, PoolSettings]:
-        """Return the pool for the Service named `place`; see `HostTranslator.service_pool`.
+        """Return (name, settings) of the pool for a Service; see `HostTranslator.service_pool`.
 
         Its backends depend on the Service:
 
@@ -265,65 +286,82 @@ class _NodeSurroundings:
         - With `service-upstream`, on a node inside Kubernetes: the cluster IP.
         - Otherwise: the pods, discovered through the API server.
         """
-        source = f"k8s:{place}:{port}"
-        service = place.name
+        source = f"k8s:{service_name}:{port}"
+        service = service_name.name
         pool = dict(options)
-        wants_address = pool.pop(SERVICE_UPSTREAM, False) and self.is_in_cluster
-        number = next((str(n) for name, n in known.get("ports", ()) if name == port), port)
-        if known.get("external"):
+        wants_cluster_ip = pool.pop(SERVICE_UPSTREAM, False) and self.is_in_cluster
+        # `port` may be the name of a port; look up its number.
+        number = next(
+            (
+                str(port_number)
+                for port_name, port_number in service_object.get("ports", ())
+                if port_name == port
+            ),
+            port,
+        )
+
+        if service_object.get("external"):
             if not number.isdecimal():
                 raise RejectedError(f"service {service}", "has no port of this name", port)
-            target = str(known.get("targets", {}).get(number))
-            number = target if target.isdecimal() and int(target) else number
-            if backends := external_backends(known["external"], number):
+            # A `targetPort` that is a number takes precedence.
+            target_port = str(service_object.get("targets", {}).get(number))
+            number = target_port if target_port.isdecimal() and int(target_port) else number
+            if backends := external_backends(service_object["external"], number):
                 settings = _pool_of({**pool, "backend": backends})
                 return self._name_of(settings), settings
-            source = f"dns:{known['external'].rstrip('.')}:{number}"
+            source = f"dns:{service_object['external'].rstrip('.')}:{number}"
+
         settings = _pool_of({**pool, "discover": source})
-        name = self._name_of(settings)
-        # For a Service without an address, ingress-nginx falls back to the pods too.
-        if wants_address and (ip := known.get("cluster_ip")) and number.isdecimal():
+        name = self._name_of(settings)  # The name is the same with and without `service-upstream`.
+        # For a Service without a cluster IP, ingress-nginx falls back to the pods too.
+        if wants_cluster_ip and (ip := service_object.get("cluster_ip")) and number.isdecimal():
             address = f"[{ip}]:{number}" if ":" in ip else f"{ip}:{number}"
             settings = _pool_of({**pool, "backend": [{"name": service, "address": address}]})
         if settings.sticky and isinstance(settings.discover, ServicePort):
             # Sessions survive if an Ingress switches between the port's name and its number.
-            related = other_names(place, spellings_of(known, port), settings)
+            related = other_names(service_name, spellings_of(service_object, port), settings)
             return name, with_related(settings, related)
         return name, settings
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
+        """Record a pool that names its own backends instead of a Service; return its name."""
         settings = _pool_of(pool)
         name = self._name_of(settings)
         self.pools.append((ingress.name, name, settings))
         return name
 
     def _name_of(self, pool: RemotePoolSettings) -> PoolName:
-        """Name a pool after its Service, or else after its addresses, which must be remote."""
+        """Name a pool after its Service, or else after its addresses, which must not be local."""
         source = pool.discover
         if isinstance(source, ServicePort):
             words = [source.namespace, source.service, source.port]
         else:
             self._check_remote(pool)
-            place = str(source or [str(each.address) for each in pool.backends])
-            place = " ".join([place, *(pool.tls.alt_names if pool.tls else ())])
-            digest = hashlib.blake2b(f"{place} {pool.tls!r}".encode(), digest_size=6).hexdigest()
+            identity = str(source or [str(backend.address) for backend in pool.backends])
+            identity = " ".join([identity, *(pool.tls.alt_names if pool.tls else ())])
+            digest = hashlib.blake2b(f"{identity} {pool.tls!r}".encode(), digest_size=6).hexdigest()
+            # The first word is the namespace, which is empty: all namespaces share such a pool.
             words = ["", source.name if source else pool.backends[0].address.host, digest]
         return name_of(words, pool)
 
     def _check_remote(self, pool: PoolSettings) -> None:
-        """Reject a pool that leads to the node itself; its names may still resolve to it later."""
+        """Raise `RejectedError` if a pool leads to the node's loopback, or to one of its own ports.
+
+        Host names are not resolved here, so they may still turn out to lead to the node.
+        """
         source = pool.discover
-        places = [each.address for each in pool.backends]
+        addresses = [backend.address for backend in pool.backends]
         assert not isinstance(source, ServicePort)
-        subject = str(source or places[0])
-        hosts = [source.name] if source else [each.host for each in places]
-        if any(isinstance(each, UnixAddress) for each in places) or any(
+        subject = str(source or addresses[0])
+        hosts = [source.name] if source else [address.host for address in addresses]
+        if any(isinstance(address, UnixAddress) for address in addresses) or any(
             is_loopback(host) or f".{host.lower().rstrip('.')}".endswith(".localhost")
             for host in hosts
         ):
             advice = "leads to the node's loopback; name a Service or another machine"
             raise RejectedError(subject, advice)
-        ports = [source.port] if source else [each.port for each in places]
+
+        ports = [source.port] if source else [address.port for address in addresses]
         if any(port in self._own_ports for port in ports):
             advice = (
                 "expected a port, and not one that the nodes use for operators or Redis clients"
@@ -339,10 +377,13 @@ def _pool_of(options: Options) -> RemotePoolSettings:
 
 
 def _own_secret(ingress: HostIngress, secret: str) -> tuple[Name, Object | None]:
-    """Return a Secret that an annotation names; raise `ValueError` for another namespace's."""
+    """Return (name, object or None) for the Secret that an annotation names as `[NAMESPACE/]NAME`.
+
+    Raise `ValueError` if it is in another namespace than the Ingress.
+    """
     namespace = ingress.name.namespace
-    there, _, name = secret.rpartition("/")
-    if there not in ("", namespace):
+    named_namespace, _, name = secret.rpartition("/")
+    if named_namespace not in ("", namespace):
         raise ValueError(
             f"expected a Secret in the namespace {namespace}, and found {secret}; copy it"
         )
@@ -355,19 +396,22 @@ def _routes_of(
     """Return the (HTTP, HTTPS) routes; add objects whose values the schema refuses to `faulty`."""
     # HTTP routes often share their `options` object with an HTTPS route, so validate it only once.
     # A dict is not hashable; its `id` is a safe key because `draft` keeps it alive.
-    secure = {id(each.options): _route_of(each.options) for each in draft.secure}
-    lists: tuple[list[IngressEntry], list[IngressEntry]] = [], []
-    for routes, drafts in zip(lists, (draft.plain, draft.secure), strict=True):
-        for each in drafts:
-            route = secure.get(id(each.options)) or _route_of(each.options)
+    validated_secure = {
+        id(route_draft.options): _route_of(route_draft.options) for route_draft in draft.secure
+    }
+    tables: tuple[list[IngressEntry], list[IngressEntry]] = [], []
+    for routes, drafts in zip(tables, (draft.plain, draft.secure), strict=True):
+        for route_draft in drafts:
+            route = validated_secure.get(id(route_draft.options)) or _route_of(route_draft.options)
             if isinstance(route, Finding):
-                faulty.setdefault(each.owner, route)
+                faulty.setdefault(route_draft.owner, route)
             else:
-                routes.append(_entry_of(each, route))
-    return lists
+                routes.append(_entry_of(route_draft, route))
+    return tables
 
 
 def _route_of(options: Options) -> RouteSettings | Finding:
+    """Return the validated route, or a `Finding` that says which value the schema refuses."""
     try:
         return RouteSettings.model_validate(options)
     except ValidationError as error:
@@ -382,19 +426,20 @@ def _fault_in(error: ValidationError) -> tuple[str, str, str]:
 
 
 def add_pool(pools: dict[PoolName, PoolSettings], name: PoolName, pool: PoolSettings) -> None:
-    """Add a pool, or merge it into the existing pool of that name.
+    """Add a pool to `pools`, or merge it into the existing pool of that name.
 
     The existing settings win, but the longer time-outs apply; differing cookie paths become `/`.
     """
-    known = pools.setdefault(name, pool)
+    merged = pools.setdefault(name, pool)
     for timeout in ("connect_timeout_s", "response_timeout_s"):
-        if getattr(pool, timeout) > getattr(known, timeout):
-            known = known.model_copy(update={timeout: getattr(pool, timeout)})
-    if (pool.stream_timeout_s or PAUSE_S) > (known.stream_timeout_s or PAUSE_S):
-        known = known.model_copy(update={"stream_timeout_s": pool.stream_timeout_s})
-    if any(old.path != new.path for old, new in zip(known.sticky, pool.sticky, strict=False)):
-        known = _for_all_paths(known)
-    pools[name] = with_related(known, related_of(pool))
+        if getattr(pool, timeout) > getattr(merged, timeout):
+            merged = merged.model_copy(update={timeout: getattr(pool, timeout)})
+    # A pool without its own stream time-out has the default, `PAUSE_S`.
+    if (pool.stream_timeout_s or PAUSE_S) > (merged.stream_timeout_s or PAUSE_S):
+        merged = merged.model_copy(update={"stream_timeout_s": pool.stream_timeout_s})
+    if any(old.path != new.path for old, new in zip(merged.sticky, pool.sticky, strict=False)):
+        merged = _for_all_paths(merged)
+    pools[name] = with_related(merged, related_of(pool))
 
 
 def _for_all_paths(pool: PoolSettings) -> PoolSettings:
@@ -403,20 +448,23 @@ def _for_all_paths(pool: PoolSettings) -> PoolSettings:
 
 
 def overridden_settings(name: PoolName, wanted: PoolSettings, shared: PoolSettings) -> str:
-    """Return a note on the `wanted` settings that the `shared` pool lacks; empty if none."""
+    """Return a warning about the `wanted` settings that the `shared` pool lacks; "" if none."""
     if wanted == shared:
         return ""
-    asked = wanted.model_fields_set & {"backends", "balance", "hash_by", "sticky", "tls"}
+    requested_fields = wanted.model_fields_set & {"backends", "balance", "hash_by", "sticky", "tls"}
+    # Cookie paths are merged and not overridden, so they are left out of the comparison.
     wanted = _for_all_paths(wanted)
     shared = _for_all_paths(shared)
-    unmet = [
-        f"`{each}`" for each in sorted(asked) if getattr(wanted, each) != getattr(shared, each)
+    overridden = [
+        f"`{option}`"
+        for option in sorted(requested_fields)
+        if getattr(wanted, option) != getattr(shared, option)
     ]
-    if not unmet:
+    if not overridden:
         return ""
     return (
-        f"pool {name}: an older object shares it, and decides its {' and '.join(unmet)}; use the"
-        " same annotations, or another Service or cookie name"
+        f"pool {name}: an older object shares it, and decides its {' and '.join(overridden)};"
+        " use the same annotations, or another Service or cookie name"
     )
 
 
@@ -425,19 +473,19 @@ class _ByName(Protocol):
 
 
 class NamedObjects(Protocol):
-    """The objects that an Ingress may name."""
+    """Looks up the objects to which an Ingress may refer."""
 
     @property
     def services(self) -> _ByName:
-        """The Services."""
+        """The Services, by namespace and name."""
 
     @property
     def secrets(self) -> _ByName:
-        """The Secrets."""
+        """The Secrets, by namespace and name."""
 
 
 def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[str, HostIngress]]:
-    """Yield each host of an Ingress, with the part that is about it.
+    """Yield each host of an Ingress, with the rules, Services and Secrets that concern that host.
 
     A `defaultBackend` yields a part for the catch-all host "" only if the object has no rules.
     """
@@ -448,17 +496,27 @@ def parts_of(name: Name, obj: Object, objects: NamedObjects) -> Iterator[tuple[s
         rules.setdefault(rule.get("host", ""), []).append(rule)
     if not rules and "defaultBackend" in spec:
         rules[""] = []
+
     annotations, fault = _annotations_of(obj, len(rules))
-    logins = login_secrets(annotations)
+    auth_secrets = login_secrets(annotations)
     tls_for = _TlsEntries(namespace, spec.get("tls", ()), objects).of
-    for host, own in rules.items():
+    for host, host_rules in rules.items():
         tls = tls_for(host) if host else []
-        part = {**spec, "rules": own, "tls": tls, OTHER_TLS: bool(spec.get("tls") and not tls)}
-        wanted = (*filter(None, (each.get("secretName") for each in tls)), *logins)
-        secrets = {each: objects.secrets.get(Name(namespace, each)) for each in wanted}
-        found = {each: objects.services.get(Name(namespace, each)) for each, _ in services_in(part)}
-        services = {service: each for service, each in found.items() if each is not None}
-        yield host, HostIngress(name, annotations, part, services, secrets, fault)
+        # `OTHER_TLS` records that the Ingress has `tls` entries, but none for this host.
+        host_spec = {
+            **spec,
+            "rules": host_rules,
+            "tls": tls,
+            OTHER_TLS: bool(spec.get("tls") and not tls),
+        }
+        secret_names = (*filter(None, (entry.get("secretName") for entry in tls)), *auth_secrets)
+        secrets = {secret: objects.secrets.get(Name(namespace, secret)) for secret in secret_names}
+        looked_up = {
+            service: objects.services.get(Name(namespace, service))
+            for service, _ in services_in(host_spec)
+        }
+        services = {service: found for service, found in looked_up.items() if found is not None}
+        yield host, HostIngress(name, annotations, host_spec, services, secrets, fault)
 
 
 def login_secrets(annotations: Mapping[str, str]) -> list[str]:
@@ -468,19 +526,24 @@ def login_secrets(annotations: Mapping[str, str]) -> list[str]:
 
 
 class _TlsEntries:
-    """The entries in `tls` of one object."""
+    """Finds the entry in the `spec.tls` of one Ingress that applies to a host."""
 
     def __init__(self, namespace: str, entries: Sequence[Object], objects: NamedObjects) -> None:
         self._namespace = namespace
         self._entries = entries
         self._secrets = objects.secrets
         self._named: dict[str, Object] = {}
+        """The first entry that lists each host; an entry without hosts is under ""."""
         for entry in entries:
             for host in entry.get("hosts") or [""]:
                 self._named.setdefault(host, {"secretName": entry.get("secretName")})
 
     def of(self, host: str) -> list[Object]:
-        """Return the entry that names a host, or else the first one that fits it; at most one."""
+        """Return a list with the entry for `host`; an empty list if there is none.
+
+        An entry that lists the host or its wildcard is preferred, then one whose certificate is
+        valid for the host, and last one that lists no hosts.
+        """
         names = host, f"*.{host.partition('.')[2]}"
         entry = next(filter(None, map(self._named.get, names)), None)
         if entry is None and self._entries:
@@ -489,22 +552,29 @@ class _TlsEntries:
 
     @cached_property
     def _certified(self) -> dict[str, Object]:
-        """The entries by the names in their certificates. Few objects need this, so it is lazy."""
+        """The entries by the DNS names in their certificates; lazy, as few objects need it."""
         from meshlb.config.certificates.loading import names_in
 
-        found: dict[str, Object] = {}
-        for name in filter(None, (e.get("secretName") for e in self._entries[:CERTIFICATES_MAX])):
-            secret = self._secrets.get(Name(self._namespace, name)) or {}
-            for each in names_in(base64.b64decode(secret.get("tls.crt", ""))):
-                found.setdefault(each.lower(), {"secretName": name})
-        return found
+        entries_by_name: dict[str, Object] = {}
+        for secret_name in filter(
+            None, (entry.get("secretName") for entry in self._entries[:CERTIFICATES_MAX])
+        ):
+            secret = self._secrets.get(Name(self._namespace, secret_name)) or {}
+            for dns_name in names_in(base64.b64decode(secret.get("tls.crt", ""))):
+                entries_by_name.setdefault(dns_name.lower(), {"secretName": secret_name})
+        return entries_by_name
 
 
 def _annotations_of(obj: Object, hosts: int) -> tuple[Mapping[str, str], str]:
-    """Return the annotations that can matter, and the fault if they exceed a limit."""
+    """Return (the annotations that can matter, an error if they exceed a limit or else "").
+
+    Beyond a limit, only the annotations that meshlb knows are returned.
+    """
     annotations = obj["annotations"]
-    if "nginx" in obj["class"]:  # It has always ignored the annotations for other controllers.
-        annotations = {k: v for k, v in annotations.items() if "nginx" in k or k == SHARED_KEY}
+    if "nginx" in obj["class"]:  # ingress-nginx has always ignored other controllers' annotations.
+        annotations = {
+            key: value for key, value in annotations.items() if "nginx" in key or key == SHARED_KEY
+        }
     if len(annotations) > ANNOTATIONS_MAX:
         fault = (
             f"expected at most {ANNOTATIONS_MAX} annotations, but found {len(annotations)}; remove"
@@ -517,5 +587,5 @@ def _annotations_of(obj: Object, hosts: int) -> tuple[Mapping[str, str], str]:
         )
     else:
         return annotations, ""
-    known = (prefix + name for prefix in PREFIXES for name in TABLE)
-    return {key: annotations[key] for key in known if key in annotations}, fault
+    known_keys = (prefix + name for prefix in PREFIXES for name in TABLE)
+    return {key: annotations[key] for key in known_keys if key in annotations}, fault

@@ -1,23 +1,24 @@
-"""Turns Ingress objects and those of the Gateway API into sites and pools, one change at a time.
+"""Incrementally translates Ingress and Gateway API objects into sites and pools.
 
 Editing one Ingress must not retranslate thousands. Objects affect each other only through a host or
 a pool, so a change is followed from the object to its hosts, and on to their aliases and pools; all
 other results keep their identity. The oldest object wins a conflict, as with ingress-nginx, so all
-nodes agree. Below, a *route* is an HTTPRoute or GRPCRoute, and a *guard* is an access rule.
+nodes agree. In this module, "route" alone means an HTTPRoute or a GRPCRoute.
 
-A *site* has the routing tables and certificates for one host. Its *key* is that host, prefixed by
-its *scope*: the Gateway listeners that share a set of sites. Ingress objects are in the scope "",
-which has no prefix. `host_of` spells a wildcard as routes do (`**.example.com`), and `hostname_of`
-as Ingress objects do (`*.example.com`). A *part* is what one Ingress says about one host. A
-*solver* is a temporary object that answers an ACME challenge; it never claims its host.
+A site has the routing tables and certificates for one host, like a `server` block of nginx. Its key
+is that host, prefixed by a scope, which names the Gateway listeners that share a set of sites.
+Ingress objects are in the scope "", which has no prefix. `host_of` spells a wildcard as routes do
+(`**.example.com`), and `hostname_of` as Ingress objects do (`*.example.com`). An Ingress is split
+into one part (`HostIngress`) for each of its hosts. An ACME solver, the temporary object that
+answers a challenge, never becomes the owner of its host.
 
 An Ingress is rejected if an older route of another namespace has its host, even one that added the
-host later. If that Ingress has a guard, the routes of its namespace are refused there too. A route
-is refused if the controller's ConfigMap has a guard for all hosts, or if an Ingress of its host has
-`auth-tls-secret`, `server-snippet` or `ssl-passthrough`. A route is refused if it would take its
-host from the wildcard or alias of an Ingress that restricts access. An Ingress of another namespace
-has this effect only if it is older than the route. To exempt a host from a wildcard, give it a
-listener with that `hostname`.
+host later. If that Ingress has an access rule, such as a login or an address list, the routes of
+its namespace are refused there too. A route is refused if the controller's ConfigMap has an access
+rule for all hosts, or if an Ingress of its host has `auth-tls-secret`, `server-snippet` or
+`ssl-passthrough`. A route is refused if it would take its host from the wildcard or alias of an
+Ingress that restricts access. An Ingress of another namespace has this effect only if it is older
+than the route. To exempt a host from a wildcard, give it a listener with that `hostname`.
 
 A listener's `allowedRoutes` also protect its routes from Ingress objects, whatever their age. An
 Ingress of an excluded namespace is rejected at a host that has a route there, and its aliases for
@@ -69,8 +70,10 @@ from meshlb.net.containment import Contained
 from meshlb.records import dataclass
 
 NAMESPACE_PATHS_MAX: Final = 20_000
-"""The most paths in the objects of one namespace, which take up to 500 MB with a Service each. The
-newest objects beyond that are left out."""
+"""The most paths in the objects of one namespace; the newest objects beyond that are not served.
+
+So many paths take up to 500 MB, if each has its own Service.
+"""
 
 _LEFT_OUT: Final = Fault(
     "LimitExceeded",
@@ -80,15 +83,15 @@ _LEFT_OUT: Final = Fault(
 _INGRESS: Final = "Ingress"
 
 Age = tuple[str, Name]
-"""When an object was created, and its name; the oldest object has the lowest value."""
+"""An object's (creation timestamp, name); the oldest object has the lowest value."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterObjects:
-    """The objects that routes depend on.
+    """The Kubernetes objects that the routes of Ingresses depend on, by name.
 
     Attributes:
-        ingresses: those of the node's class.
+        ingresses: the Ingresses of the class that this node serves.
     """
 
     ingresses: dict[Name, Object] = field(default_factory=dict)
@@ -98,7 +101,7 @@ class ClusterObjects:
 
 @dataclass(frozen=True, slots=True)
 class ChangedObjects:
-    """The names of the `ClusterObjects` that have changed, appeared or gone."""
+    """The names of the `ClusterObjects` that were changed, added or deleted."""
 
     ingresses: set[Name] = field(default_factory=set)
     services: set[Name] = field(default_factory=set)
@@ -107,13 +110,13 @@ class ChangedObjects:
 
 @dataclass(slots=True)
 class IngressFindings:
-    """What became of the objects.
+    """The outcome of the translation for each object, as it is logged and reported to Kubernetes.
 
     Attributes:
-        objects: the objects of the node's class.
-        rejected: why objects are not served.
-        notes: the parts of objects that have no effect.
-        gateway: what became of the objects of the Gateway API.
+        objects: the Ingresses of the class that this node serves.
+        rejected: for each Ingress that is not served, the reason.
+        notes: for each Ingress, warnings about its settings that have no effect.
+        gateway: the outcome for the objects of the Gateway API.
     """
 
     objects: Mapping[Name, Object] = field(default_factory=dict)
@@ -123,7 +126,7 @@ class IngressFindings:
 
 
 class _Reading(dict[Name, Object]):
-    """A view of `objects` that records in `asked` which names are looked up."""
+    """A view of `objects` that records which names are looked up, to track dependencies."""
 
     def __init__(self, objects: Mapping[Name, Object]) -> None:
         self._objects = objects
@@ -136,38 +139,40 @@ class _Reading(dict[Name, Object]):
 
 @dataclass(frozen=True, slots=True)
 class _Ingress:
-    """An object that is served, with its part for each host."""
+    """An Ingress that is served; `parts` has its rules, Services and Secrets for each host."""
 
     age: Age
     obj: Object
     parts: Mapping[str, HostIngress]
     certificates: IngressCertificates
     missing: Sequence[str]
-    """The notes about its Services and ports that do not exist."""
+    """Warnings about the Services and ports that the Ingress names, but that do not exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Host:
-    """The translation of a host, with all that it was made from."""
+    """The translation of a host's Ingresses, with the inputs from which it was made."""
 
     age: Age
+    """The age of the host's first Ingress: the oldest one, but ACME solvers come last."""
     parts: Sequence[HostIngress]
     made: HostRoutes
     sites: Mapping[str, Site]
-    """Its own site, and one for each alias; none if it has no routes."""
+    """The host's own site, and one for each alias, by name; empty if it has no routes."""
     has_only_solvers: bool
+    """Whether all of its Ingresses only answer ACME challenges."""
     restricting: Sequence[Age]
-    """The ages of its objects with access rules; empty unless it is a wildcard or has aliases."""
+    """The ages of its Ingresses with access rules; empty unless it is a wildcard or has aliases."""
     is_outdated: bool = False
-    """Whether settings for all hosts have changed since."""
+    """Whether the ConfigMap or the pools of the configuration file have changed since."""
 
 
 @dataclass(frozen=True, slots=True)
 class _GatewayHost:
-    """The routes that listeners of a Gateway have for a host.
+    """The routing tables that the HTTPRoutes and GRPCRoutes of a Gateway give one host.
 
     Attributes:
-        requested: for each pool, the routes that use it, with their ages and what they ask for.
+        requested: for each pool, (age, id, requested pool settings) of each route that uses it.
     """
 
     tables: gateway_sites.HostTables
@@ -182,9 +187,11 @@ class IngressTranslator:
     exception, so the code after a `return` in such a block is the fallback.
 
     Attributes:
-        objects: all objects; the caller must add the names of those it changes to `changed`.
-        gateway: takes the objects of the Gateway API.
-        checks: the certificates of the objects that are served.
+        objects: the input; the caller must add the names of those it changes to `changed`.
+        gateway: the index of the Gateway API objects, to which the caller passes their changes.
+        routes: the output: the sites and pools to apply.
+        findings: which objects are rejected or only partly applied, and why.
+        checks: validates the certificates of the objects that are served.
         failed: the steps that a bug has interrupted.
     """
 
@@ -196,7 +203,14 @@ class IngressTranslator:
         default: Name | None = None,
         settings: KubernetesSettings | None = None,
     ) -> None:
-        """Begin without objects; `default` is the Secret with the default certificate."""
+        """Begin without objects.
+
+        Args:
+            shares_hosts: whether several namespaces may use one host; if not, a host belongs to the
+                namespace of its oldest object.
+            default: the name of the Secret with the default certificate.
+            settings: needed for the Gateway API; without them no Gateway is served.
+        """
         self._translator = hosts
         self._shares_hosts = shares_hosts
         self._default = default
@@ -207,20 +221,26 @@ class IngressTranslator:
         self.checks = CertificateChecks()
         self.failed = FailedSteps()
         self.gateway = GatewayIndex(settings)
+
         self._gateway_hosts: dict[str, _GatewayHost] = {}
         self._route_notes: dict[str, dict[ObjectId, list[str]]] = {}
-        """The notes for the objects at a host that has both kinds."""
+        """By site, the warnings about how its Gateway API routes and Ingress settings interact."""
         self._affinities = ServiceAffinities()
         self._ingresses: dict[Name, _Ingress] = {}
         self._hosts: dict[str, _Host] = {}
-        self._secrets = Relation[Name, Name]()
-        self._services = Relation[Name, Name]()
-        self._hosts_of = Relation[Name, str]()
-        self._aliases = Relation[str, str]()
-        self._pools_of = Relation[str, PoolName]()
+
+        # The dependencies along which a change is followed. Each can be read in both directions.
+        self._secrets = Relation[Name, Name]()  # Ingress -> the Secrets that it names
+        self._services = Relation[Name, Name]()  # Ingress -> the Services that it names
+        self._hosts_of = Relation[Name, str]()  # Ingress -> its hosts
+        self._aliases = Relation[str, str]()  # Host -> its `server-alias` names
+        self._pools_of = Relation[str, PoolName]()  # Site's key -> the pools that it uses
+
         self._paths: dict[str, Counter[ObjectId]] = {}
         """The number of paths in each object, by its namespace."""
         self._left_out: dict[str, set[ObjectId]] = {}
+        """By namespace, the objects that are not served because of `NAMESPACE_PATHS_MAX`."""
+        # The kinds of steps, with the highest priority first.
         self._due = Turns(
             self._read_gateways,
             self._attach_route,
@@ -230,12 +250,14 @@ class IngressTranslator:
             self._translate_host,
         )
         self._stale_sites = set[str]()
+        """The keys of the sites that `_publish_routes` has to rebuild."""
         self._stale_pools = set[PoolName]()
         self._host_faults: dict[str, tuple[Mapping[Name, str], Mapping[Name, list[str]]]] = {}
+        """For each host: (why Ingresses are rejected there, the warnings about its Ingresses)."""
         self._object_notes: dict[Name, list[str]] = {}
-        """The notes about the Services and certificates that each object names."""
+        """The warnings about the Services and certificates that each Ingress names."""
         self._pool_notes: dict[PoolName, dict[ObjectId, str]] = {}
-        """The notes for objects that share a pool, and do not get the settings they ask for."""
+        """The warnings for objects that share a pool, and do not get the settings they ask for."""
         self._default_file: Path | None = None
         self._default_fault = ""
         self._has_leftovers = True
@@ -249,7 +271,7 @@ class IngressTranslator:
 
     @property
     def secrets(self) -> frozenset[Name]:
-        """The Secrets that the objects name."""
+        """The Secrets that Ingresses and Gateways name, and that of the default certificate."""
         return frozenset(self._secrets.keys).union(
             self.gateway.secrets, filter(None, [self._default])
         )
@@ -260,28 +282,29 @@ class IngressTranslator:
         return self._default_fault or self.checks.faults.get(self._default_file or Path(), "")
 
     def use_config(self, config: ControllerConfig) -> None:
-        """Have all hosts translated again, if the controller's ConfigMap has changed."""
+        """Queue all hosts for a new translation, if the controller's ConfigMap has changed."""
         if config != self._translator.config:
             self._translator = replace(self._translator, config=config)
             self.routes = replace(self.routes, listeners=ServingListeners(config))
             self._make_all_due()
 
     def use_file_pools(self, names: frozenset[PoolName]) -> None:
-        """Have all hosts translated again, if the node's file has other pools than before."""
+        """Queue all hosts for a new translation, if the configuration file's pools have changed."""
         if names != self._translator.file_pools:
             self._translator = replace(self._translator, file_pools=names)
             self._make_all_due()
 
     def _make_all_due(self) -> None:
-        for host, known in self._hosts.items():
-            self._hosts[host] = replace(known, is_outdated=True)
+        for host, translated in self._hosts.items():
+            self._hosts[host] = replace(translated, is_outdated=True)
         for host in (*self._hosts, *self.gateway.sites_of.keys):
             self._make_due(host, "")
 
     def translate(self, routes_max: float = float("inf")) -> None:
         """Update `routes` and `findings`, but stop after about `routes_max` routes.
 
-        Namespaces take turns, so that a change does not wait for thousands in another one.
+        Namespaces are served round-robin, so that a change does not wait for thousands of changes
+        in another namespace.
 
         Raises:
             OSError: the file for a Secret cannot be written; the next call tries again.
@@ -296,38 +319,47 @@ class IngressTranslator:
             self._publish_findings()
 
     def sites_named_by(self, objects: Mapping[ObjectId, Object]) -> set[str]:
-        """Return the sites that Ingress objects and routes ask for, without translating them."""
+        """Return the keys of the sites that Ingresses and routes name, without translating."""
         keys = set[str]()
-        for name, obj in objects.items():
-            is_ingress = name.kind == _INGRESS
-            keys |= _hosts_in(obj) if is_ingress else self.gateway.sites_asked_by(name, obj)
+        for object_id, obj in objects.items():
+            is_ingress = object_id.kind == _INGRESS
+            keys |= _hosts_in(obj) if is_ingress else self.gateway.sites_asked_by(object_id, obj)
         return keys
 
     def restricted_among(self, keys: set[str], objects: Mapping[ObjectId, Object]) -> set[str]:
-        """Return those of the sites at which one of the objects may have an access rule."""
+        """Return those of the sites `keys` at which one of `objects` may have an access rule."""
+        # Without Ingresses to check, this is true only because of the controller's ConfigMap.
         restricts_all = gateway_sites.bypassed_access_rule((), self._translator.config)
-        guarding = {
-            name: obj
-            for name, obj in objects.items()
+        restricting = {
+            object_id: obj
+            for object_id, obj in objects.items()
             if restricts_all
-            or (_may_restrict(name.name, obj) if name.kind == _INGRESS else may_restrict(obj))
+            or (
+                _may_restrict(object_id.name, obj)
+                if object_id.kind == _INGRESS
+                else may_restrict(obj)
+            )
         }
-        sites = self.sites_named_by(guarding)
+        sites = self.sites_named_by(restricting)
+        # Include both spellings of a wildcard: `**.example.com` and `*.example.com`.
         return keys & sites.union(map(hostname_of, sites))
 
     def check_certificates(self, count: int) -> None:
-        """Check up to `count` certificates, and add the notes on them to `findings`."""
-        faulty: Name | None = None
-        for faulty in self.checks.check(count):
-            for name in self._secrets.keys_of([faulty]):
-                self._note_object(name)
-        if faulty:
+        """Check up to `count` certificates, and add the warnings about them to `findings`."""
+        faulty_secret: Name | None = None
+        for faulty_secret in self.checks.check(count):
+            for ingress_name in self._secrets.keys_of([faulty_secret]):
+                self._note_object(ingress_name)
+        if faulty_secret:
             self._publish_findings()
 
     def remove_leftovers(self) -> None:
         """Remove the files of Secrets that are no longer used; `routes` must be in force."""
+        # While steps are queued or have failed, the set of files in use is not final.
         if self._has_leftovers and not self._due and not self.failed:
-            used = {path for each in self._ingresses.values() for path in each.certificates.files}
+            used = {
+                path for ingress in self._ingresses.values() for path in ingress.certificates.files
+            }
             used.update(*(site.guard_files for site in self.routes.sites.special.values()))
             used.update(self.gateway.files, filter(None, [self._default_file]))
             self._translator.files.keep_only(used)
@@ -343,15 +375,19 @@ class IngressTranslator:
             retry = partial(changed.secrets.add, self._default)
             with self.failed.contained(("read Secret", self._default), retry):
                 self._read_default(self._default)
+        # Path counts and shared affinities come first, as they affect how other Ingresses are read.
         for name in changed.ingresses:
             with self.failed.contained(("survey", name), partial(changed.ingresses.add, name)):
                 obj = self.objects.ingresses.get(name)
                 self._count_paths(ObjectId(_INGRESS, name), _paths_in(obj))
                 self._affinities.read(name, obj)
-        sticky = self._affinities.update()
-        changed.ingresses.update(self._services.keys_of(sticky))
+
+        # Add the Ingresses that depend on a changed affinity, Secret or Service.
+        affinity_services = self._affinities.update()
+        changed.ingresses.update(self._services.keys_of(affinity_services))
         changed.ingresses.update(self._secrets.keys_of(changed.secrets))
         changed.ingresses.update(self._services.keys_of(changed.services))
+
         for name in changed.secrets:
             self.gateway.put(ObjectId("Secret", name), self.objects.secrets.get(name))
         for name in changed.services:
@@ -359,53 +395,61 @@ class IngressTranslator:
         self._take_stale()
         changed.secrets.clear()
         changed.services.clear()
+
         for namespace in {name.namespace for name in changed.ingresses}:
             self._limit(namespace)
         for name in list(changed.ingresses):
             retry = partial(changed.ingresses.add, name)
-            sites = partial(_hosts_in, self.objects.ingresses.get(name))
-            with self.failed.contained(("read", name), retry, sites):
+            affected_sites = partial(_hosts_in, self.objects.ingresses.get(name))
+            with self.failed.contained(("read", name), retry, affected_sites):
                 self._read_ingress(name)
             changed.ingresses.remove(name)
 
     def _read_default(self, name: Name) -> None:
+        """Write the Secret with the default certificate to a file, or record why it is unusable."""
         self._has_leftovers = True
         try:
             file = self._translator.files.certificate(name, self.objects.secrets.get(name))
         except ValueError as error:
-            self._default_file, self._default_fault = None, str(error)
+            self._default_file = None
+            self._default_fault = str(error)
         else:
             self._default_file = file
             self._default_fault = ""
             self.checks.add(file, name)
 
     def _count_paths(self, name: ObjectId, count: int) -> None:
+        """Record how many paths an object has; a count of 0 forgets the object."""
         counts = self._paths.setdefault(name.name.namespace, Counter())
         counts[name] = count
         if not count:
             del counts[name]
 
     def _limit(self, namespace: str) -> None:
-        """Drop the objects beyond the path limit; queue those that are newly dropped or back."""
+        """Find the objects beyond a namespace's path limit; queue those that have crossed it."""
         counts = self._paths.setdefault(namespace, Counter())
-        beyond = set()
-        room = NAMESPACE_PATHS_MAX
-        if counts.total() > room:
-            for name in sorted(counts, key=lambda each: (self._created(each), each)):
-                if counts[name] > room:
-                    beyond.add(name)
+        over_limit = set()
+        paths_left = NAMESPACE_PATHS_MAX
+        if counts.total() > paths_left:
+            # The oldest objects get their paths first.
+            for object_id in sorted(
+                counts, key=lambda candidate: (self._created(candidate), candidate)
+            ):
+                if counts[object_id] > paths_left:
+                    over_limit.add(object_id)
                 else:
-                    room -= counts[name]
+                    paths_left -= counts[object_id]
         elif not counts:
             del self._paths[namespace]
-        before = self._left_out.pop(namespace, set())
-        if beyond:
-            self._left_out[namespace] = beyond
-        for name in before ^ beyond:
-            if name.kind == _INGRESS:
-                self.changed.ingresses.add(name.name)
+
+        was_over_limit = self._left_out.pop(namespace, set())
+        if over_limit:
+            self._left_out[namespace] = over_limit
+        for object_id in was_over_limit ^ over_limit:
+            if object_id.kind == _INGRESS:
+                self.changed.ingresses.add(object_id.name)
             else:
-                self._due.add(namespace, self._translate_route, name)
+                self._due.add(namespace, self._translate_route, object_id)
 
     def _created(self, name: ObjectId) -> str:
         if name.kind == _INGRESS:
@@ -427,6 +471,8 @@ class IngressTranslator:
             with self.failed.contained(step, partial(self.changed.ingresses.add, name)):
                 new = self._split(name, obj, ClusterObjects({}, services, secrets))
             if new is None:
+                # A bug has interrupted the split. Keep the old dependencies too, so that a change
+                # of any of them has this Ingress read again.
                 services.asked.update(self._services.values.get(name, ()))
                 secrets.asked.update(self._secrets.values.get(name, ()))
                 new = _substitute(name, obj, old, self.objects.secrets)
@@ -434,6 +480,7 @@ class IngressTranslator:
         else:
             self._ingresses.pop(name, None)
             self.failed.forget(step)
+
         self._secrets.relate(name, secrets.asked)
         self._services.relate(name, services.asked)
         self._note_object(name)
@@ -442,6 +489,7 @@ class IngressTranslator:
             self._note_new_objects(host, name.namespace)
 
     def _split(self, name: Name, obj: Object, objects: ClusterObjects) -> _Ingress:
+        """Split an Ingress by host, write its certificates to files, and queue their checks."""
         parts = {
             host: self._affinities.added_to(host, part, obj["created"])
             for host, part in parts_of(name, obj, objects)
@@ -453,36 +501,44 @@ class IngressTranslator:
         return _Ingress((obj["created"], name), obj, parts, certificates, _missing(parts.values()))
 
     def _make_due(self, host: str, namespace: str) -> None:
+        """Queue the translation of `host` in the queue of `namespace`, which may be ""."""
         self._due.add(namespace, self._translate_host, host)
 
     def _note_new_objects(self, key: str, namespace: str) -> None:
         """Queue a site whose objects have changed, and the sites that depend on them."""
         self._make_due(key, namespace)
         if not self._shares_hosts:
+            # A wildcard's namespace may own the hosts below it.
             self._note_wildcard(key, namespace)
 
     def _note_wildcard(self, key: str, namespace: str) -> None:
         """Queue the hosts below `key`, if it is a wildcard or matches every host."""
+        # `split_key` returns (scope, host).
         if split_key(key)[1][:1] in ("", "*"):
             self._due.add(namespace, self._make_others_due, (key, namespace))
 
     def _make_others_due(self, cause: tuple[str, str]) -> int:
-        """Queue the hosts below a wildcard, as the namespace that owns them may have changed."""
+        """Queue the hosts below a wildcard, as the namespace that owns them may have changed.
+
+        `cause` is (the wildcard's site key, the namespace whose queue gets the work).
+        """
         key, namespace = cause
         scope, host = split_key(key)
-        others = (*self._hosts_of.keys, *self._aliases.keys, *self.gateway.sites_of.keys)
-        ending = host.lstrip("*")
-        for other in (*others, *self._gateway_hosts):
-            may_overlap = other.endswith(ending) or "*" in other.lstrip("*")
+        named_hosts = (*self._hosts_of.keys, *self._aliases.keys, *self.gateway.sites_of.keys)
+        suffix = host.lstrip("*")
+        for other in (*named_hosts, *self._gateway_hosts):
+            # An alias such as `www.*` may overlap any wildcard.
+            may_overlap = other.endswith(suffix) or "*" in other.lstrip("*")
             if may_overlap and split_key(other)[0] == scope:
                 self._make_due(other, namespace)
         return 1
 
     def _note_object(self, name: Name) -> None:
+        """Recompute the warnings about an Ingress's Services and certificates."""
         self._object_notes.pop(name, None)
-        known = self._ingresses.get(name)
-        if known is not None and (
-            notes := [*known.missing, *self.checks.notes(known.certificates)]
+        ingress = self._ingresses.get(name)
+        if ingress is not None and (
+            notes := [*ingress.missing, *self.checks.notes(ingress.certificates)]
         ):
             self._object_notes[name] = notes
 
@@ -490,71 +546,83 @@ class IngressTranslator:
 
     def _take_stale(self) -> None:
         """Queue a step for everything that the Gateway index has marked as stale."""
-        namespaces, parents, rules = self.gateway.stale()
+        namespaces, routes_to_attach, routes_to_translate = self.gateway.stale()
         for namespace in namespaces:
             self._due.add(namespace, self._read_gateways, namespace)
+        # A listener may allow namespaces by their labels, and that applies to Ingresses too.
         if relabelled := self.gateway.relabelled:
             for ingress in (each for each in self._ingresses if each.namespace in relabelled):
                 for host in self._ingresses[ingress].parts:
                     self._note_new_objects(host, ingress.namespace)
             relabelled.clear()
-        for name in parents:
-            self._due.add(name.name.namespace, self._attach_route, name)
-        for name in rules:
-            self._due.add(name.name.namespace, self._translate_route, name)
+        for route_id in routes_to_attach:
+            self._due.add(route_id.name.namespace, self._attach_route, route_id)
+        for route_id in routes_to_translate:
+            self._due.add(route_id.name.namespace, self._translate_route, route_id)
         self.gateway.clear_stale()
 
     def _read_gateways(self, namespace: str) -> int:
-        keys = set[str]()
+        """Read the Gateways of a namespace, and queue what depends on them; return the cost."""
+        changed_sites = set[str]()
         retry = partial(self._due.add, namespace, self._read_gateways, namespace)
         with self.failed.contained(("read", f"the Gateways in {namespace}"), retry):
-            keys = self.gateway.read_gateways(namespace, self._translator.files, self.checks)
-        for key in keys:
+            changed_sites = self.gateway.read_gateways(
+                namespace, self._translator.files, self.checks
+            )
+        for key in changed_sites:
             self._make_due(key, namespace)
             self._note_wildcard(key, namespace)
         self._has_leftovers = True
         self._take_stale()
-        return 1 + len(keys)
+        return 1 + len(changed_sites)
 
     def _attach_route(self, name: ObjectId) -> int:
+        """Attach a route to its parent Gateways, and queue its translation; return the cost."""
         namespace = name.name.namespace
-        new = None
+        attachment = None
         step = ("attach", name)
         retry = partial(self._due.add, namespace, self._attach_route, name)
         with self.failed.contained(step, retry, partial(self.gateway.sites_asked_by, name)):
             has_changed = self.gateway.attach(name)
-            new = self.gateway.attachments.get(name)
+            attachment = self.gateway.attachments.get(name)
+            # A failed attempt may have stored the attachment without queueing the steps below.
             if has_changed or self.failed.has_failed(step):
-                self._count_paths(name, new.paths_count if new else 0)
+                self._count_paths(name, attachment.paths_count if attachment else 0)
                 self._due.add(namespace, self._limit_routes, namespace)
                 self._due.add(namespace, self._translate_route, name)
-        return max(1, len(new.parents), len(new.sites)) if new else 1
+        return max(1, len(attachment.parents), len(attachment.sites)) if attachment else 1
 
     def _limit_routes(self, namespace: str) -> int:
+        """Apply the path limit, and read the Ingresses that this drops or restores."""
         self._limit(namespace)
         self._read_changed()
         return 1
 
     def _translate_route(self, name: ObjectId) -> int:
-        """Translate one route, or its substitute after a bug, and queue the affected sites."""
+        """Translate a Gateway API route, and queue the affected sites; return the cost.
+
+        If the translation hits a bug, a substitute for the route is used.
+        """
         fault = _LEFT_OUT if self._is_left_out(name) else None
         namespace = name.name.namespace
         if (old := self.gateway.routes.get(name)) and old.findings.policies:
-            self._has_leftovers = True
-        keys = set[str]()
+            self._has_leftovers = True  # The CA files of its BackendTLSPolicies may become unused.
+        changed_sites = set[str]()
         retry = partial(self._due.add, namespace, self._translate_route, name)
         with self.failed.contained(("translate", name), retry):
-            keys = self.gateway.translate(name, self._translator, fault)
-        sites = partial(self.gateway.sites_asked_by, name)
-        with self.failed.contained(("substitute", name), retry, sites):
+            changed_sites = self.gateway.translate(name, self._translator, fault)
+
+        affected_sites = partial(self.gateway.sites_asked_by, name)
+        with self.failed.contained(("substitute", name), retry, affected_sites):
             if self.failed.has_failed(("translate", name)):
-                keys = self.gateway.substitute(name)
+                changed_sites = self.gateway.substitute(name)
             if self.failed.has_failed(("substitute", name)):  # Its sites may not have been queued.
-                keys |= sites()
-            scope = self.gateway.scopes.get("")
-            for key in keys:
+                changed_sites |= affected_sites()
+            ingress_scope = self.gateway.scopes.get("")
+            for key in changed_sites:
                 self._note_new_objects(key, namespace)
-                if key.startswith("**.") and scope and scope.is_restricted:
+                if key.startswith("**.") and ingress_scope and ingress_scope.is_restricted:
+                    # `allowedRoutes` may now reserve or release the hosts below this wildcard.
                     self._note_wildcard(key, namespace)
         new = self.gateway.routes.get(name)
         return 1 + (new.matches_count * len(new.routes) + len(new.pools) if new else 0)
@@ -562,6 +630,7 @@ class IngressTranslator:
     # From hosts to sites and pools
 
     def _translate_host(self, key: str) -> int:
+        """Rebuild the sites of a host, containing any bug; return the cost in routes."""
         retry = partial(self._make_due, key, "")
         sites = partial(self._sites_at, key)
         with self.failed.contained(("make sites", host_of(key)), retry, sites):
@@ -569,84 +638,103 @@ class IngressTranslator:
         return 1
 
     def _sites_at(self, key: str) -> set[str]:
-        """Return the sites that the objects of a host ask for, including aliases."""
+        """Return the keys of the sites that the objects of a host name, including aliases."""
         host = hostname_of(key)
+        # The host's Gateway API site counts only if a route is attached to it.
         keys = {host_of(key)} & self.gateway.sites_of.keys.keys()
         for name in self._hosts_of.keys.get(host, ()):
             keys |= {host, *_aliases_in(self.objects.ingresses.get(name, {}))}
         return keys
 
     def _make_sites(self, key: str) -> int:
-        """Make the sites of a host from objects of both kinds; return the number of its routes."""
+        """Make a host's sites from its Ingresses and Gateway routes; return the cost in routes."""
         # A wildcard has two sites: `*.example.com` for Ingresses, `**.example.com` for routes.
-        of_ingresses = hostname_of(key)
-        of_routes = host_of(key)
-        count = self._translate_ingresses(of_ingresses, self._owner_of(of_ingresses))
-        count += self._translate_routes(of_routes, self._owner_of(of_routes))
-        for each in {of_ingresses, of_routes}:
-            pools = {*self._hosts[each].made.pools} if each in self._hosts else set()
-            pools.update(self._gateway_hosts[each].requested if each in self._gateway_hosts else ())
-            self._stale_pools |= self._pools_of.relate(each, pools)
-            self._stale_sites.add(each)
-        return count
+        ingress_key = hostname_of(key)
+        gateway_key = host_of(key)
+        cost = self._translate_ingresses(ingress_key, self._owner_of(ingress_key))
+        cost += self._translate_routes(gateway_key, self._owner_of(gateway_key))
+        for site in {ingress_key, gateway_key}:
+            pools = {*self._hosts[site].made.pools} if site in self._hosts else set()
+            pools.update(self._gateway_hosts[site].requested if site in self._gateway_hosts else ())
+            self._stale_pools |= self._pools_of.relate(site, pools)
+            self._stale_sites.add(site)
+        return cost
 
     def _translate_routes(self, key: str, owner: str) -> int:
-        """Rebuild a site's entry in `_gateway_hosts` from the routes allowed there."""
+        """Rebuild a site's entry in `_gateway_hosts` from the routes that are allowed there.
+
+        `owner` is the only namespace that may use the site; empty if any may. Return the cost in
+        routes.
+        """
         scope_name = split_key(key)[0]
         routes = self.gateway.routes_at(key)
         scope = self.gateway.scopes.get(scope_name)
-        ingresses = self._claimed(hostname_of(key))
+        ingress_host = self._claimed(hostname_of(key))
         self._gateway_hosts.pop(key, None)
         self._route_notes.pop(key, None)
-        if scope is None:
+        if scope is None:  # No Gateway listener serves this scope.
             self.gateway.refuse(key, {})
             return 0
-        parts = ingresses.parts if ingresses and routes else ()
+
+        # Only the scope "" has Ingresses, whose access rules a route could bypass.
+        parts = ingress_host.parts if ingress_host and routes else ()
         why_refused = (
             "" if scope_name else gateway_sites.bypassed_access_rule(parts, self._translator.config)
         )
         refusals = self._refusals_at(key, routes, owner, why_refused)
         self.gateway.refuse(key, refusals)
-        routes = {each: route for each, route in routes.items() if each not in refusals}
-        trusted = owner, scope.gateway.namespace
+        routes = {route_id: route for route_id, route in routes.items() if route_id not in refusals}
+        trusted = owner, scope.gateway.namespace  # The namespaces whose wildcards may follow.
 
-        def may_follow(wider: str) -> bool:
-            there = site_key(scope_name, wider)
-            has_routes = there in self.gateway.sites_of.keys
-            return self._shares_hosts or (has_routes and self._owner_of(there) in trusted)
+        def may_fall_through_to(wildcard: str) -> bool:
+            """Return whether requests that match no route here may go on to `wildcard`."""
+            wildcard_key = site_key(scope_name, wildcard)
+            has_routes = wildcard_key in self.gateway.sites_of.keys
+            return self._shares_hosts or (has_routes and self._owner_of(wildcard_key) in trusted)
 
         has_listener = any((tls, split_key(key)[1]) in scope.listeners for tls in (False, True))
         if not routes and not has_listener:
             return 0
-        paths = ingresses.made.entries if ingresses else ((), ())
-        tables = gateway_sites.tables_of(key, scope, routes, paths, may_follow)
-        if why_refused:  # ACME challenges arrive by plain HTTP.
+
+        ingress_entries = ingress_host.made.entries if ingress_host else ((), ())
+        tables = gateway_sites.tables_of(key, scope, routes, ingress_entries, may_fall_through_to)
+        if why_refused:  # Only ACME solvers remain, and challenges arrive by plain HTTP.
             tables = tables._replace(challenges=Site(tables.challenges.plain))
         is_excluded = any(
-            self.gateway.excluding(key, e.name.namespace, has_tls=True) for e in parts
+            self.gateway.excluding(key, part.name.namespace, has_tls=True) for part in parts
         )
-        # The HTTPS listener excludes an Ingress here. Keep the secure table only if a route is
-        # attached with TLS; the keys of `sites[key]` say whether a listener has TLS.
-        if tables.site and is_excluded and not any(True in e.sites[key] for e in routes.values()):
+        # If the HTTPS listener excludes an Ingress here, keep the HTTPS table only if a route is
+        # attached with TLS. The keys of `route.sites[key]` say whether a listener has TLS.
+        if (
+            tables.site
+            and is_excluded
+            and not any(True in route.sites[key] for route in routes.values())
+        ):
             tables = tables._replace(site=replace(tables.site, secure=()))
-        requested: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
-        for each, route in routes.items():
+
+        by_pool: dict[PoolName, list[tuple[Age, ObjectId, PoolSettings]]] = {}
+        for route_id, route in routes.items():
             for pool, wanted in route.pools:
-                requested.setdefault(pool, []).append((self.gateway.age(each), each, wanted))
-        self._gateway_hosts[key] = _GatewayHost(tables, requested)
+                by_pool.setdefault(pool, []).append((self.gateway.age(route_id), route_id, wanted))
+        self._gateway_hosts[key] = _GatewayHost(tables, by_pool)
+
+        # `texts` maps each warning to whether it says that a route takes requests from an Ingress.
+        # Those come first, as the list is cut off.
         notes = {
-            each: sorted(texts, key=texts.__getitem__, reverse=True)[:FINDINGS_MAX]
-            for each, texts in tables.notes.items()
+            object_id: sorted(texts, key=texts.__getitem__, reverse=True)[:FINDINGS_MAX]
+            for object_id, texts in tables.notes.items()
             if texts
         }
-        if tls_part := next((each for each in parts if each.spec["tls"] or self._default), None):
-            for each, note in gateway_sites.https_notes(key, routes, tables.shared, tls_part):
-                notes.setdefault(each, []).insert(0, note)  # A status is cut at its end.
+        if tls_part := next((part for part in parts if part.spec["tls"] or self._default), None):
+            # Warn the routes whose HTTPS depends on an Ingress. A long status loses its end, so
+            # these warnings go first.
+            for object_id, note in gateway_sites.https_notes(key, routes, tables.shared, tls_part):
+                notes.setdefault(object_id, []).insert(0, note)
         elif scope_name and (
-            unapplied := gateway_sites.global_access_rule(self._translator.config)
+            global_rule := gateway_sites.global_access_rule(self._translator.config)
         ):
-            note = f"`{unapplied}` in the controller's ConfigMap does not protect {scope.gateway}"
-            notes = {each: [note] for each in routes}
+            note = f"`{global_rule}` in the controller's ConfigMap does not protect {scope.gateway}"
+            notes = {object_id: [note] for object_id in routes}
         if notes:
             self._route_notes[key] = notes
         return len(tables.shared.plain) + len(tables.shared.secure)
@@ -654,137 +742,191 @@ class IngressTranslator:
     def _refusals_at(
         self, key: str, routes: Mapping[ObjectId, GatewayRoute], owner: str, why_refused: str
     ) -> dict[ObjectId, Fault]:
-        """Return the routes refused at a site. `why_refused` refuses all but ACME solvers."""
-        unserved = gateway_sites.unserved_access_rules(
+        """Return the routes that are refused at a site, each with its fault.
+
+        Args:
+            owner: the only namespace that may use the site; empty if any may.
+            why_refused: if not empty, the reason for refusing all routes but ACME solvers.
+        """
+        # A route must not open a host that a rejected Ingress of its namespace meant to protect.
+        reason_by_namespace = gateway_sites.unserved_access_rules(
             self._kept_out(hostname_of(key)) if routes else ()
         )
         refusals = {}
-        for each, route in routes.items():
-            why = _why_foreign(split_key(key)[1], each.name, owner)
+        for route_id, route in routes.items():
+            reason = _why_foreign(split_key(key)[1], route_id.name, owner)
             if not route.is_solver:
-                why = why_refused or why or unserved.get(each.name.namespace, "")
-                why = why or self._why_guarded(key, each)
-            if why and not (route.is_solver and self._owns_gateway(key, each.name)):
-                refusals[each] = Fault("HostnameConflict", why)
-        others = {each: route for each, route in routes.items() if each not in refusals}
-        return refusals | gateway_sites.conflicts(key, others)
+                reason = (
+                    why_refused or reason or reason_by_namespace.get(route_id.name.namespace, "")
+                )
+                reason = reason or self._why_guarded(key, route_id)
+            # An ACME solver in the Gateway's namespace may use any host.
+            if reason and not (route.is_solver and self._owns_gateway(key, route_id.name)):
+                refusals[route_id] = Fault("HostnameConflict", reason)
+        accepted = {
+            route_id: route for route_id, route in routes.items() if route_id not in refusals
+        }
+        return refusals | gateway_sites.conflicts(key, accepted)
 
     def _why_guarded(self, key: str, route: ObjectId) -> str:
         """Return why a route may not take its host from an alias or a wildcard; empty if it may.
 
-        Another namespace's Ingress must be older, or a new access rule could steal a live host.
+        It may not if the Ingress with that alias or wildcard has an access rule, which the route
+        would bypass. An Ingress of another namespace must be older than the route, or a new access
+        rule could steal a live host.
         """
         if split_key(key)[0] or not (host := hostname_of(key)) or self._claimed(host):
+            # No alias or wildcard applies in another scope, to "any host", or to a host that has
+            # its own Ingress.
             return ""
+
         wildcard = f"*.{host.partition('.')[2]}"
-        aliased = sorted(self._aliases.keys_of([host]))
+        hosts_with_alias = sorted(self._aliases.keys_of([host]))
+        # A Gateway listener for exactly this host exempts it from wildcards.
         has_listener = any((tls, key) in self.gateway.scopes[""].listeners for tls in (False, True))
-        wider = () if has_listener else (wildcard, *sorted(self._aliases.keys_of([wildcard])))
-        for other in (*aliased, *wider):
-            for age in self._hosts[other].restricting if other in self._hosts else ():
-                name = age[1]
+        wildcard_hosts = (
+            () if has_listener else (wildcard, *sorted(self._aliases.keys_of([wildcard])))
+        )
+        for covering_host in (*hosts_with_alias, *wildcard_hosts):
+            for age in (
+                self._hosts[covering_host].restricting if covering_host in self._hosts else ()
+            ):
+                ingress_name = age[1]
                 is_older = age < self.gateway.age(route)
-                is_own = name.namespace == route.name.namespace
-                if is_own or (is_older and not self._why_reserved(host, name)):
+                is_same_namespace = ingress_name.namespace == route.name.namespace
+                if is_same_namespace or (is_older and not self._why_reserved(host, ingress_name)):
                     return (
-                        f"it would bypass the access rule of the Ingress {name}, which covers"
-                        f" {host} by a wildcard or an alias; use another host or Gateway"
+                        f"it would bypass the access rule of the Ingress {ingress_name}, which"
+                        f" covers {host} by a wildcard or an alias; use another host or Gateway"
                     )
         return ""
 
     def _owns_gateway(self, key: str, name: Name) -> bool:
-        """Return whether an object is in the namespace that has the certificates of a Gateway."""
+        """Return whether an object is in the namespace of a site's Gateway and its certificates."""
         scope = self.gateway.scopes.get(split_key(key)[0])
         return scope is not None and scope.gateway.namespace == name.namespace
 
     def _is_solver(self, host: str, name: Name) -> bool:
+        """Return whether the Ingress `name` only answers ACME challenges at `host`."""
         return is_solver(host, self._ingresses[name].parts[host])
 
     def _claimed(self, host: str) -> _Host | None:
-        """Return the translation of a host, unless all of its Ingress objects are solvers."""
-        known = self._hosts.get(host)
-        return None if known is None or known.has_only_solvers else known
+        """Return the translation of a host; None if it has no Ingress other than ACME solvers."""
+        translated = self._hosts.get(host)
+        return None if translated is None or translated.has_only_solvers else translated
 
     def _kept_out(self, host: str) -> list[HostIngress]:
-        """Return the Ingress objects barred from a host; their paths do not even answer 503."""
-        served = {each.name for each in self._hosts[host].parts} if host in self._hosts else ()
+        """Return the Ingresses that name `host`, but may not use it; ACME solvers are left out.
+
+        Unlike those of other rejected Ingresses, their paths do not even answer 503.
+        """
+        served = {part.name for part in self._hosts[host].parts} if host in self._hosts else ()
         names = sorted(self._hosts_of.keys.get(host, ()))
         parts = (self._ingresses[name].parts[host] for name in names if name not in served)
-        return [each for each in parts if not is_solver(host, each)]
+        return [part for part in parts if not is_solver(host, part)]
 
     def _why_reserved(self, key: str, name: Name) -> str:
-        """Return why a listener keeps an object from a site; empty if none does."""
+        """Return why a listener's `allowedRoutes` bar an object from a site; "" if they do not."""
         if not split_key(key)[0] and gateway_sites.bypassed_access_rule(
             (), self._translator.config
         ):
-            return ""  # No route is served.
+            return ""  # The ConfigMap makes this scope refuse routes, so none needs protection.
         return self.gateway.why_reserved(key, name.namespace)
 
     def _rejected_at(self, host: str, names: Sequence[Name], owner: str) -> dict[Name, str]:
-        """Return why some Ingress objects may not use a host; `names` has the oldest first."""
-        trusted = (each for each in names if not owner or self._owns_gateway(host, each))
-        solvers = {each for each in trusted if self._is_solver(host, each)}
+        """Return the Ingresses that may not use `host`, each with the reason.
+
+        Args:
+            names: the Ingresses that ask for the host, the oldest first.
+            owner: the only namespace that may use the host; empty if any may.
+        """
+        # An ACME solver is exempt if the host has no owner, or if it is in the Gateway's namespace.
+        exempt_if_solver = (each for each in names if not owner or self._owns_gateway(host, each))
+        solvers = {each for each in exempt_if_solver if self._is_solver(host, each)}
         names = [each for each in names if each not in solvers]
         if owner or not names:
-            return {name: why for name in names if (why := _why_foreign(host, name, owner))}
+            return {name: reason for name in names if (reason := _why_foreign(host, name, owner))}
         if gateway_sites.bypassed_access_rule((), self._translator.config):
-            return {}  # No route is served.
+            return {}  # The ConfigMap makes this scope refuse routes, so none can conflict.
+
+        # Hosts are shared. An Ingress outside the namespace of the host's oldest object is still
+        # rejected if another namespace has an older route here.
         routes = self.gateway.routes_at(host_of(host))
-        ages = {each: self.gateway.age(each) for each in routes if not routes[each].is_solver}
-        _, first = min((self._ingresses[names[0]].age, *ages.values()))
+        route_ages = {each: self.gateway.age(each) for each in routes if not routes[each].is_solver}
+        _, oldest = min((self._ingresses[names[0]].age, *route_ages.values()))
         rejected = {}
-        for name in (each for each in names if each.namespace != first.namespace):
-            other = next((each for each in ages if each.name.namespace != name.namespace), None)
-            if other and ages[other] < self._ingresses[name].age:
+        for name in (each for each in names if each.namespace != oldest.namespace):
+            foreign_route = next(
+                (each for each in route_ages if each.name.namespace != name.namespace), None
+            )
+            if foreign_route and route_ages[foreign_route] < self._ingresses[name].age:
                 rejected[name] = (
-                    f"it would come before the older {other}; use an HTTPRoute, or another host"
+                    f"it would come before the older {foreign_route}; use an HTTPRoute, or another"
+                    " host"
                 )
         return rejected
 
     def _translate_ingresses(self, host: str, owner: str) -> int:
-        """Rebuild a host's entry in `_hosts` from the Ingress objects allowed there."""
-        names = sorted(self._hosts_of.keys.get(host, ()), key=lambda n: self._ingresses[n].age)
-        names.sort(key=lambda each: self._is_solver(host, each))  # Solvers go last.
-        rejected = {name: why for name in names if (why := self._why_reserved(host, name))}
-        rejected |= self._rejected_at(host, [each for each in names if each not in rejected], owner)
-        objects = [self._ingresses[name] for name in names if name not in rejected]
+        """Rebuild a host's entry in `_hosts` from the Ingress objects that are allowed there.
+
+        `owner` is the only namespace that may use the host; empty if any may. Return the cost in
+        routes.
+        """
+        names = sorted(
+            self._hosts_of.keys.get(host, ()), key=lambda name: self._ingresses[name].age
+        )
+        names.sort(key=lambda name: self._is_solver(host, name))  # ACME solvers go last.
+        rejected = {name: reason for name in names if (reason := self._why_reserved(host, name))}
+        rejected |= self._rejected_at(host, [name for name in names if name not in rejected], owner)
+        ingresses = [self._ingresses[name] for name in names if name not in rejected]
+
         old = self._hosts.get(host)
         new = None
-        if objects:
-            parts = [each.parts[host] for each in objects]
-            parts, made = self._routes_of(host, parts, old)
-            sites = _sites(host, made, objects)
+        if ingresses:
+            parts = [ingress.parts[host] for ingress in ingresses]
+            parts, translation = self._routes_of(host, parts, old)
+            sites = _sites(host, translation, ingresses)
             # These parts also cover other names, through a wildcard or an alias.
-            wide = [e for e in parts if ("*" in host or len(sites) > 1) and not is_solver(host, e)]
+            covering_parts = [
+                part
+                for part in parts
+                if ("*" in host or len(sites) > 1) and not is_solver(host, part)
+            ]
             new = self._hosts[host] = _Host(
-                objects[0].age,
+                ingresses[0].age,
                 parts,
-                made,
+                translation,
                 sites,
-                all(is_solver(host, e) for e in parts),
-                [
-                    self._ingresses[each.name].age
-                    for each in wide
-                    if gateway_sites.has_access_rule(each)
+                has_only_solvers=all(is_solver(host, part) for part in parts),
+                restricting=[
+                    self._ingresses[part.name].age
+                    for part in covering_parts
+                    if gateway_sites.has_access_rule(part)
                 ],
             )
-            rejected |= made.rejected
+            rejected |= translation.rejected
         else:
             self._hosts.pop(host, None)
             self.failed.forget((HOST_STEP, host))
+
         self._host_faults.pop(host, None)
         if rejected or (new and new.made.notes):
             self._host_faults[host] = rejected, new.made.notes if new else {}
         aliases = self._aliases.relate(host, new.sites.keys() - {host} if new else ())
         self._stale_sites |= {host, *aliases}
-        was, now = (
-            (e.restricting, {*e.sites}) if e and e.restricting else None for e in (old, new)
+
+        # If the access rules of a wildcard or alias have changed, or the names that they cover,
+        # other Gateway routes may be refused at these names; see `_why_guarded`.
+        old_access_rules, new_access_rules = (
+            (version.restricting, {*version.sites}) if version and version.restricting else None
+            for version in (old, new)
         )
-        if was != now and self.gateway.scopes:
-            # Access rules decide which routes are refused at these names; see `_why_guarded`.
-            for each in {host, *aliases}:
-                self._make_due(each, "")
-                self._note_wildcard(each, "")
+        if old_access_rules != new_access_rules and self.gateway.scopes:
+            for covered_host in {host, *aliases}:
+                self._make_due(covered_host, "")
+                self._note_wildcard(covered_host, "")
+
+        # An alias competes for the ownership of its name with the objects that have it as a host.
         if not self._shares_hosts and _claim(old) != _claim(new):
             for alias in aliases:
                 if alias in self._hosts_of.keys or host_of(alias) in self.gateway.sites_of.keys:
@@ -794,17 +936,23 @@ class IngressTranslator:
     def _routes_of(
         self, host: str, parts: list[HostIngress], old: _Host | None
     ) -> tuple[list[HostIngress], HostRoutes]:
-        """Return the parts, with substitutes for those that fail, and their translation."""
+        """Return (the parts, with substitutes for those that hit a bug; their translation)."""
         with self.failed.contained((HOST_STEP, host), partial(self._make_due, host, "")):
             if old and old.parts == parts and not old.is_outdated:
                 return parts, old.made
             return parts, self._translator.translate(host, parts)
-        before = {each.name: each for each in old.parts} if old else {}
-        parts = [self._usable(host, each, before.get(each.name)) for each in parts]
+
+        # The translation has hit a bug. Find the parts that cause it, and replace them.
+        previous = {part.name: part for part in old.parts} if old else {}
+        parts = [self._usable(host, part, previous.get(part.name)) for part in parts]
         return parts, self._translator.translate(host, parts)
 
     def _usable(self, host: str, part: HostIngress, before: HostIngress | None) -> HostIngress:
-        """Return `part` if it can be translated alone, or else its substitute."""
+        """Return `part` if it can be translated alone, or else a substitute.
+
+        The substitute is the part's previous version, unless the new one may have a stricter access
+        rule. Without a safe previous version it is a rejected part, whose paths answer 503.
+        """
         with Contained(PART):
             self._translator.translate(host, [part])
             return part
@@ -818,86 +966,124 @@ class IngressTranslator:
         """Return the only namespace that may use a site; empty if any may."""
         if self._shares_hosts:
             return ""
-        ages = [self._hosts[other].age for other in self._aliases.keys_of([hostname_of(key)])]
-        for rival in _rivals_of(key):
-            names = [n for n in self._hosts_of.keys.get(rival, ()) if not self._is_solver(rival, n)]
-            ages += (self._ingresses[n].age for n in names if not self._why_reserved(rival, n))
-            if (oldest := self.gateway.oldest_at(rival)) and self._why_reserved(key, oldest[1]):
-                ages += map(self.gateway.age, self.gateway.claiming(rival))
-            elif oldest:
-                ages.append(oldest)
-        allowed = [each for each in ages if not self._why_reserved(key, each[1])]
+        # The oldest object wins, among the hosts with this alias and the competing sites.
+        ages = [
+            self._hosts[aliasing_host].age
+            for aliasing_host in self._aliases.keys_of([hostname_of(key)])
+        ]
+        for competitor in _rivals_of(key):
+            names = [
+                name
+                for name in self._hosts_of.keys.get(competitor, ())
+                if not self._is_solver(competitor, name)
+            ]
+            ages += (
+                self._ingresses[name].age
+                for name in names
+                if not self._why_reserved(competitor, name)
+            )
+            # An age is (timestamp, name). The oldest route is enough, unless it is barred here.
+            oldest_route_age = self.gateway.oldest_at(competitor)
+            if oldest_route_age and self._why_reserved(key, oldest_route_age[1]):
+                ages += map(self.gateway.age, self.gateway.claiming(competitor))
+            elif oldest_route_age:
+                ages.append(oldest_route_age)
+
+        # Prefer the objects that `allowedRoutes` do not bar from this site.
+        allowed = [age for age in ages if not self._why_reserved(key, age[1])]
         return min(allowed or ages)[1].namespace if ages else ""
 
     def _site_of(self, key: str) -> Site | None:
         """Return the site for a host, combined from its Ingress objects and Gateway routes."""
         site = self._ingress_site_of(key)
-        other = self._gateway_hosts.get(host_of(key))
-        known = self._claimed(key)
-        if other and (of_routes := other.tables.site):
-            if site is None or (known is None and (of_routes.plain or of_routes.secure)):
+        gateway_host = self._gateway_hosts.get(host_of(key))
+        ingress_host = self._claimed(key)
+        if gateway_host and (gateway_site := gateway_host.tables.site):
+            if site is None or (
+                ingress_host is None and (gateway_site.plain or gateway_site.secure)
+            ):
                 # A route's host wins over an Ingress's alias of the same name.
-                site = of_routes if key == host_of(key) else None
-            elif known and not (
+                site = gateway_site if key == host_of(key) else None
+            elif ingress_host and not (
                 site.client_check
                 or site.passthrough
-                or gateway_sites.bypassed_access_rule(known.parts, self._translator.config)
+                or gateway_sites.bypassed_access_rule(ingress_host.parts, self._translator.config)
             ):
-                site = gateway_sites.with_certificates(other.tables.shared, site)
-        site = with_challenges(site, other.tables.challenges if other else None)
-        if known is None and key in self._hosts:
+                # Serve Ingresses and routes from one merged table, as no host-wide rule forbids it.
+                site = gateway_sites.with_certificates(gateway_host.tables.shared, site)
+
+        # The paths of ACME solvers, whether routes or Ingresses, come before all others.
+        site = with_challenges(site, gateway_host.tables.challenges if gateway_host else None)
+        if ingress_host is None and key in self._hosts:
             site = with_challenges(site, self._hosts[key].sites.get(key))
         return site
 
     def _ingress_site_of(self, name: str) -> Site | None:
-        """Return the site of a host, or else that of the oldest host whose alias it is."""
-        if known := self._claimed(name):
-            return self._with_exclusion(name, known)
-        claims = [self._hosts[host] for host in sorted(self._aliases.keys_of([name]))]
-        claims = [e for e in claims if not any(self._why_reserved(name, p.name) for p in e.parts)]
-        first = min(claims, key=lambda each: each.age, default=None)
-        if first is None or _why_foreign(name, first.age[1], self._owner_of(name)):
+        """Return the Ingress site of the host `name`, or of the oldest host with that alias."""
+        if own_host := self._claimed(name):
+            return self._with_exclusion(name, own_host)
+        hosts_with_alias = [self._hosts[host] for host in sorted(self._aliases.keys_of([name]))]
+        allowed_hosts = [
+            host
+            for host in hosts_with_alias
+            if not any(self._why_reserved(name, part.name) for part in host.parts)
+        ]
+        oldest = min(allowed_hosts, key=lambda host: host.age, default=None)
+        if oldest is None or _why_foreign(name, oldest.age[1], self._owner_of(name)):
             return None
-        return self._with_exclusion(name, first)
+        return self._with_exclusion(name, oldest)
 
     def _with_exclusion(self, name: str, host: _Host) -> Site | None:
-        """Return the site that `host` has for a name, with `is_excluded` set."""
+        """Return the site that `host` has for `name`, its own name or an alias.
+
+        The site is marked `is_excluded` if the `allowedRoutes` of the Gateway's HTTPS listener
+        exclude one of its namespaces. It then does not get that listener's certificates.
+        """
         site = host.sites.get(name)
-        namespaces = {each.name.namespace for each in host.parts}
-        if site and any(self.gateway.excluding(name, each, has_tls=True) for each in namespaces):
+        namespaces = {part.name.namespace for part in host.parts}
+        if site and any(
+            self.gateway.excluding(name, namespace, has_tls=True) for namespace in namespaces
+        ):
             return replace(site, is_excluded=True)
         return site
 
     def _pool_of(self, name: PoolName) -> PoolSettings | None:
-        """Return a pool with the settings of all its users merged by `add_pool`, oldest first."""
+        """Return a pool with all requested settings merged, oldest first; None if unused."""
         merged: dict[PoolName, PoolSettings] = {}
-        keys = sorted(self._pools_of.keys.get(name, ()))
-        hosts = filter(None, map(self._hosts.get, keys))
-        requested = [(host.age, host.made.pools[name]) for host in hosts if name in host.made.pools]
-        requested += [(age, wanted) for age, _, wanted in self._requested_by_routes(name, keys)]
-        for _, wanted in sorted(requested, key=lambda each: each[0]):
+        site_keys = sorted(self._pools_of.keys.get(name, ()))
+        hosts = filter(None, map(self._hosts.get, site_keys))
+        requests = [(host.age, host.made.pools[name]) for host in hosts if name in host.made.pools]
+        requests += [(age, wanted) for age, _, wanted in self._requested_by_routes(name, site_keys)]
+        for _, wanted in sorted(requests, key=lambda request: request[0]):
             add_pool(merged, name, wanted)
         return merged.get(name)
 
     def _requested_by_routes(
         self, name: PoolName, keys: Iterable[str]
     ) -> Iterator[tuple[Age, ObjectId, PoolSettings]]:
+        """Yield (age, route, settings) for each route at the sites `keys` that uses a pool."""
         hosts = filter(None, map(self._gateway_hosts.get, keys))
-        return (each for host in hosts for each in host.requested.get(name, ()))
+        return (request for host in hosts for request in host.requested.get(name, ()))
 
     def _note_pool(self, name: PoolName, pool: PoolSettings) -> None:
+        """Record a warning for each object whose settings the merged `pool` does not have."""
         keys = sorted(self._pools_of.keys[name])
-        requested = [each[1:] for each in self._requested_by_routes(name, keys)]
+        # These are pairs of (object, the settings that it asks for).
+        requests = [request[1:] for request in self._requested_by_routes(name, keys)]
         for host in filter(None, map(self._hosts.get, keys)):
-            requested += [
-                (ObjectId(_INGRESS, n), each) for n, each in host.made.requested.get(name, ())
+            requests += [
+                (ObjectId(_INGRESS, ingress), wanted)
+                for ingress, wanted in host.made.requested.get(name, ())
             ]
         if notes := {
-            n: note for n, wanted in requested if (note := overridden_settings(name, wanted, pool))
+            object_id: note
+            for object_id, wanted in requests
+            if (note := overridden_settings(name, wanted, pool))
         }:
             self._pool_notes[name] = notes
 
     def _publish_routes(self) -> None:
+        """Rebuild the stale sites and pools, and replace `routes` if anything has changed."""
         old = self.routes
         new_sites = dict[str, Site | None]()
         new_pools = dict[PoolName, PoolSettings | None]()
@@ -906,48 +1092,64 @@ class IngressTranslator:
             with self.failed.contained(("publish site", key), retry, partial(self._sites_at, key)):
                 new_sites[key] = self._site_of(key)
         for name in self._stale_pools:
-            users = self._pools_of.keys.get(name, set()).copy
+            sites_using_pool = self._pools_of.keys.get(name, set()).copy
             retry = partial(self._stale_pools.add, name)
-            with self.failed.contained(("publish pool", name), retry, users):
+            with self.failed.contained(("publish pool", name), retry, sites_using_pool):
                 pool = new_pools[name] = self._pool_of(name)
                 self._pool_notes.pop(name, None)
                 if pool is not None:
                     self._note_pool(name, pool)
+
         hosts = updated(old.sites.hosts, new_sites)
         pools = updated(old.pools, new_pools)
         self._stale_sites.clear()
         self._stale_pools.clear()
-        is_same = hosts is old.sites.hosts and pools is old.pools
-        if not is_same or self._default_file != old.sites.default_certificate:
+        is_unchanged = hosts is old.sites.hosts and pools is old.pools
+        if not is_unchanged or self._default_file != old.sites.default_certificate:
             sites = Sites(hosts, frozenset(pools), self._default_file)
             self.routes = replace(old, sites=sites, pools=pools)
         if self.gateway.gateways != old.gateways:
             self.routes = replace(self.routes, gateways=self.gateway.gateways)
 
     def _publish_findings(self) -> None:
-        found = IngressFindings(dict(self.objects.ingresses))
-        merged = {name: dict.fromkeys(notes) for name, notes in self._object_notes.items()}
-        for _, (rejected, noted) in sorted(self._host_faults.items()):
-            found.rejected.update(rejected)
-            for name, notes in noted.items():
-                merged.setdefault(name, {}).update(dict.fromkeys(notes))
-        of_routes: dict[ObjectId, list[str]] = {}
-        shared = [each for _, texts in sorted(self._pool_notes.items()) for each in texts.items()]
-        for _, listed in sorted(self._route_notes.items()):
-            shared += ((each, note) for each, notes in listed.items() for note in notes)
-        for each, note in shared:
-            if each.kind == _INGRESS:
-                merged.setdefault(each.name, {})[note] = None
+        """Collect the rejections and warnings of all hosts and pools into new `findings`."""
+        findings = IngressFindings(dict(self.objects.ingresses))
+        # The inner dicts serve as ordered sets of warnings.
+        ingress_notes = {name: dict.fromkeys(notes) for name, notes in self._object_notes.items()}
+        for _, (rejected, host_notes) in sorted(self._host_faults.items()):
+            findings.rejected.update(rejected)
+            for name, notes in host_notes.items():
+                ingress_notes.setdefault(name, {}).update(dict.fromkeys(notes))
+
+        # Warnings about shared pools and hosts may concern an Ingress or a Gateway API route.
+        route_notes: dict[ObjectId, list[str]] = {}
+        sharing_notes = [
+            pair for _, texts in sorted(self._pool_notes.items()) for pair in texts.items()
+        ]
+        for _, site_notes in sorted(self._route_notes.items()):
+            sharing_notes += (
+                (object_id, note) for object_id, notes in site_notes.items() for note in notes
+            )
+        for object_id, note in sharing_notes:
+            if object_id.kind == _INGRESS:
+                ingress_notes.setdefault(object_id.name, {})[note] = None
             else:
-                of_routes.setdefault(each, []).append(note)
-        found.gateway = self.gateway.findings(of_routes)
-        for kind, name in (each for names in self._left_out.values() for each in names):
+                route_notes.setdefault(object_id, []).append(note)
+        findings.gateway = self.gateway.findings(route_notes)
+
+        for kind, name in (
+            object_id for dropped in self._left_out.values() for object_id in dropped
+        ):
             if kind == _INGRESS:
-                found.rejected[name] = _LEFT_OUT.message
+                findings.rejected[name] = _LEFT_OUT.message
         # Hosts that are still queued may hold the faults of deleted objects.
-        found.rejected = {n: why for n, why in found.rejected.items() if n in found.objects}
-        found.notes = {n: list(notes) for n, notes in merged.items() if n in found.objects}
-        self.findings = found
+        findings.rejected = {
+            name: reason for name, reason in findings.rejected.items() if name in findings.objects
+        }
+        findings.notes = {
+            name: list(notes) for name, notes in ingress_notes.items() if name in findings.objects
+        }
+        self.findings = findings
 
 
 def _hosts_in(ingress: Object | None) -> set[str]:
@@ -961,21 +1163,30 @@ def _hosts_in(ingress: Object | None) -> set[str]:
 
 
 def _aliases_in(ingress: Object) -> list[str]:
-    texts = (ingress.get("annotations", {}).get(f"{each}server-alias", "") for each in PREFIXES)
+    """Return the host names in an Ingress's annotation `server-alias`."""
+    texts = (ingress.get("annotations", {}).get(f"{prefix}server-alias", "") for prefix in PREFIXES)
     return " ".join(texts).lower().replace(",", " ").split()
 
 
 def _may_restrict(name: Name, obj: Object) -> bool:
+    """Return whether the annotations of an Ingress may refuse some clients."""
     return gateway_sites.has_access_rule(HostIngress(name, obj["annotations"], obj["spec"], {}, {}))
 
 
 def _substitute(
     name: Name, obj: Object, old: _Ingress | None, secrets: Mapping[Name, Object]
 ) -> _Ingress:
-    """Return the last good version of an Ingress if that is safe, or else a rejected version."""
+    """Return a stand-in for an Ingress whose split has hit a bug.
+
+    That is its last good version, unless the new one may have a stricter access rule. In that case
+    it is a rejected version, whose paths answer 503.
+    """
     if old is not None:
-        used = (each for part in old.parts.values() for each in part.secrets.items())
-        has_same_secrets = all(secrets.get(Name(name.namespace, n)) is was for n, was in used)
+        old_secrets = (pair for part in old.parts.values() for pair in part.secrets.items())
+        has_same_secrets = all(
+            secrets.get(Name(name.namespace, secret_name)) is old_secret
+            for secret_name, old_secret in old_secrets
+        )
         if (obj is old.obj and has_same_secrets) or not _may_restrict(name, obj):
             return old
     parts = parts_of(name, obj, ClusterObjects())
@@ -985,11 +1196,12 @@ def _substitute(
 
 
 def _missing(parts: Iterable[HostIngress]) -> list[str]:
-    """Return notes about the Services and ports that `parts` name but cannot use."""
+    """Return warnings about the Services and ports that `parts` name but cannot use."""
     notes: dict[str, None] = {}
     for part in parts:
         for name, port in dict.fromkeys(services_in(part.spec)):
             service = part.services.get(name)
+            # An ExternalName Service need not list the port.
             if len(notes) == FINDINGS_MAX or (service and service["external"]):
                 continue
             if fault := fault_of_port(Name(part.name.namespace, name), service, port):
@@ -998,6 +1210,7 @@ def _missing(parts: Iterable[HostIngress]) -> list[str]:
 
 
 def _paths_in(ingress: Object | None) -> int:
+    """Return how many paths an Ingress counts for: at least 1 for each rule, and 1 in all."""
     if ingress is None:
         return 0
     rules = ingress["spec"].get("rules", ())
@@ -1015,13 +1228,13 @@ def _rivals_of(key: str) -> set[str]:
 
 
 def _why_foreign(host: str, name: Name, owner: str) -> str:
-    """Return why an object may not use a host of the namespace `owner`; empty if it may."""
+    """Return why an object may not use a host that the namespace `owner` owns; "" if it may."""
     if owner in ("", name.namespace):
         return ""
-    shown = hostname_of(host) or "a rule without a host"
+    host_text = hostname_of(host) or "a rule without a host"
     return (
-        f"{shown} belongs to the namespace {owner}, which had it first; use another host, or set"
-        " `kubernetes.shared_hosts`"
+        f"{host_text} belongs to the namespace {owner}, which had it first; use another host, or"
+        " set `kubernetes.shared_hosts`"
     )
 
 
@@ -1030,21 +1243,24 @@ def _claim(host: _Host | None) -> object:
     return host and (host.age, set(host.sites))
 
 
-def _sites(host: str, made: HostRoutes, objects: Sequence[_Ingress]) -> dict[str, Site]:
+def _sites(host: str, translation: HostRoutes, ingresses: Sequence[_Ingress]) -> dict[str, Site]:
     """Group a host's translation into one site for each name: its own, and its aliases."""
-    routes: dict[str, tuple[list[RouteSettings], list[RouteSettings]]] = {}
-    for side, listed in enumerate((made.plain, made.secure)):
-        for route in listed:
-            routes.setdefault(route.host or "", ([], []))[side].append(route)
-    files, named = candidates(host, [each.certificates for each in objects]) if host else ((), 0)
+    routes_by_name: dict[str, tuple[list[RouteSettings], list[RouteSettings]]] = {}
+    # `side` is 0 for the HTTP routes, and 1 for the HTTPS routes.
+    for side, table in enumerate((translation.plain, translation.secure)):
+        for route in table:
+            routes_by_name.setdefault(route.host or "", ([], []))[side].append(route)
+    files, named_count = (
+        candidates(host, [ingress.certificates for ingress in ingresses]) if host else ((), 0)
+    )
     return {
         name: Site(
             tuple(plain),
             tuple(secure),
             files,
-            named,
-            made.passthrough if name == host else None,
-            made.client_check,
+            named_count,
+            translation.passthrough if name == host else None,
+            translation.client_check,
         )
-        for name, (plain, secure) in routes.items()
+        for name, (plain, secure) in routes_by_name.items()
     }

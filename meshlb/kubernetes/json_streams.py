@@ -1,7 +1,7 @@
-"""Splits the API server's answers into objects while they arrive.
+"""Incremental JSON parsers for the responses of the Kubernetes API server.
 
-A page of a list may have hundreds of megabytes. Parsing it in one call would stop the node, and
-take that memory.
+A page of a list may have hundreds of megabytes. Parsing it in one call would block the event loop,
+and take that much memory. These parsers yield one object at a time while the response arrives.
 """
 
 import codecs
@@ -15,35 +15,37 @@ OBJECT_BYTES_MAX: Final = 16 << 20
 """The longest object; the API server accepts none of more than 3 MiB. A longer one is an error."""
 
 _FIELD: Final = re.compile(r'\s*[{,]\s*"(\w+)"\s*:\s*')
+"""The start of a field of the page's top-level object, up to its value: `, "items": `."""
 _BEFORE_ITEM: Final = re.compile(r"\s*,?\s*")
 
 _decode: Final = json.JSONDecoder().raw_decode
 
 
 class EventStream:
-    """The events of a watch, one on each line. An unfinished last line is not an event."""
+    """Parses the events of a watch, one on each line. An unfinished last line is not an event."""
 
     def __init__(self) -> None:
         self._begun = bytearray()
 
-    def feed(self, piece: bytes) -> Iterator[Any]:
-        """Yield the events that `piece` completes; raise `ValueError` if one is malformed."""
-        *ends, rest = piece.split(b"\n")
-        for end in ends:
-            line = self._begun + end
+    def feed(self, chunk: bytes) -> Iterator[Any]:
+        """Yield the events that `chunk` completes; raise `ValueError` if one is malformed."""
+        *line_ends, remainder = chunk.split(b"\n")
+        for line_end in line_ends:
+            line = self._begun + line_end
             self._begun = bytearray()
             if line:
                 yield json.loads(line)
-        self._begun += rest
+        self._begun += remainder
         if len(self._begun) > OBJECT_BYTES_MAX:
             raise ValueError("an event is too long")
 
 
 class ListStream:
-    """The items of one page of a list.
+    """Parses one page of a list, such as `{"metadata": {…}, "items": [{…}, {…}]}`.
 
     Attributes:
-        fields: the other fields of the page, such as `metadata`.
+        fields: the page's top-level fields, such as `metadata`. `items` is None here, because the
+            items are yielded instead.
     """
 
     def __init__(self) -> None:
@@ -51,41 +53,52 @@ class ListStream:
         self._decoder = codecs.getincrementaldecoder("utf-8")()
         self._pieces: list[str] = []
         self._missing = 0
+        """How much more input has to arrive before parsing is tried again."""
         self._is_in_items = False
 
-    def feed(self, piece: bytes) -> Iterator[Any]:
-        """Yield further items; raise `ValueError` if the page is malformed."""
-        self._pieces.append(self._decoder.decode(piece))
-        self._missing -= len(piece)
+    def feed(self, chunk: bytes) -> Iterator[Any]:
+        """Add `chunk`, and yield newly parsed items; raise `ValueError` for a malformed page."""
+        self._pieces.append(self._decoder.decode(chunk))
+        self._missing -= len(chunk)
         if self._missing <= 0:
             yield from self._parse()
 
     def finish(self) -> Iterator[Any]:
         """Yield the last items; raise `ValueError` unless the page is complete."""
         yield from self._parse()
+        # Of a complete page, only the closing brace is left unparsed.
         if self._is_in_items or self._pieces[0].strip() != "}" or "items" not in self.fields:
             raise ValueError("the list is malformed or incomplete")
 
     def _parse(self) -> Iterator[Any]:
+        """Yield the complete items in the buffered text, and keep the remainder buffered."""
         text = "".join(self._pieces)
-        at = 0
+        offset = 0
         with suppress(json.JSONDecodeError):  # The rest of this value may still come.
             while True:
                 if self._is_in_items:
-                    start = gap.end() if (gap := _BEFORE_ITEM.match(text, at)) else at
+                    start = (
+                        separator.end()
+                        if (separator := _BEFORE_ITEM.match(text, offset))
+                        else offset
+                    )
                     if text.startswith("]", start):
                         self._is_in_items = False
-                        at = start + 1
+                        offset = start + 1
                     else:
-                        item, at = _decode(text, start)
+                        item, offset = _decode(text, start)
                         yield item
-                elif (field := _FIELD.match(text, at)) is None:
+                elif (field := _FIELD.match(text, offset)) is None:
                     break
                 elif field[1] == "items" and text.startswith("[", field.end()):
-                    self.fields["items"], self._is_in_items, at = None, True, field.end() + 1
+                    self.fields["items"] = None
+                    self._is_in_items = True
+                    offset = field.end() + 1
                 else:
-                    self.fields[field[1]], at = _decode(text, field.end())
+                    self.fields[field[1]], offset = _decode(text, field.end())
+
         # The next attempt waits for twice as much text, so that a long item takes linear time.
-        self._pieces, self._missing = [text[at:]], len(text) - at
+        self._pieces = [text[offset:]]
+        self._missing = len(text) - offset
         if self._missing > OBJECT_BYTES_MAX:
             raise ValueError("an item is too long")

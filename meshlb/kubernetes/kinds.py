@@ -1,8 +1,8 @@
-"""The kinds of objects that a node watches, and the part of each that it keeps.
+"""The kinds of Kubernetes objects that a node watches, and the fields that it keeps of each.
 
 To save memory and work, each object is trimmed to the fields that meshlb reads; changes to other
-fields are ignored. Trimmed objects are saved, so changing their form needs a new
-`saved_copy.FORMAT`. A new key does not, if its readers can do without it.
+fields are ignored. Trimmed objects are saved on disk, so changing their form needs a new
+`saved_copy.FORMAT`. Adding a key does not, if its readers cope with objects that lack it.
 """
 
 import base64
@@ -19,11 +19,12 @@ from meshlb.records import dataclass
 
 SERVICE_LABEL: Final = "kubernetes.io/service-name"
 GATEWAY_ANNOTATION: Final = "meshlb.io/gateway"
-"""Names the Gateway for which a Service was made."""
+"""The annotation by which a Service that meshlb has created names its Gateway."""
 OWN_PREFIX: Final = "meshlb"
-"""The beginning of meshlb's own labels and annotations."""
+"""The prefix of meshlb's own labels and annotations."""
 
 _STATUS_KEYS: Final = ("addresses", "status", "version")
+"""The keys of a trimmed object that change when its status is written."""
 _CLASS_ANNOTATION: Final = "kubernetes.io/ingress.class"
 _DEFAULT_ANNOTATION: Final = "ingressclass.kubernetes.io/is-default-class"
 _SECRET_KEYS: Final = ("tls.crt", "tls.key", "auth", "ca.crt", "ca.crl")
@@ -32,7 +33,7 @@ _HASH_CHARACTERS_MAX: Final = 256
 
 
 class Name(NamedTuple):
-    """The name of an object; `namespace` is empty for those of the whole cluster."""
+    """The name of an object; `namespace` is empty if the object is cluster-scoped."""
 
     namespace: str
     name: str
@@ -41,21 +42,24 @@ class Name(NamedTuple):
         return f"{self.namespace}/{self.name}"
 
     @classmethod
-    def of(cls, whole: Object) -> "Name":
+    def of(cls, manifest: Object) -> "Name":
         """Return the name of an object as the API server sends it."""
-        return cls(whole["metadata"].get("namespace", ""), whole["metadata"]["name"])
+        return cls(manifest["metadata"].get("namespace", ""), manifest["metadata"]["name"])
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Kind:
-    """A kind of object.
+    """A kind of Kubernetes object, and how to list it.
 
     Attributes:
-        reduce: returns the part of an object that a node keeps.
-        query: selects the objects that can matter.
-        name: its name in manifests, such as `HTTPRoute`.
-        older_groups: where clusters with older definitions serve the same objects.
-        is_optional: a node works without it, if it is not defined or may not be read.
+        group: the URL path of its API group and version, such as `/api/v1`.
+        plural: the resource's name in URLs, such as `services`.
+        reduce: trims an object from the API server to the fields that a node keeps.
+        query: the query parameters that select the objects which can matter.
+        name: its `kind` in manifests, such as `HTTPRoute`.
+        older_groups: the paths to try instead of `group` in clusters with older CRDs.
+        is_optional: whether a node works without this kind, if its CRD is not installed or RBAC
+            forbids reading it.
     """
 
     group: str
@@ -67,9 +71,12 @@ class Kind:
     is_optional: bool = False
 
     def path(self, namespace: str, group: str = "") -> str:
-        """Return the path of the objects in a namespace; with an empty one, of all objects."""
-        within = f"/namespaces/{namespace}" if namespace else ""
-        return f"{group or self.group}{within}/{self.plural}"
+        """Return the URL path of the objects in `namespace`, or in all namespaces if it is empty.
+
+        `group` replaces the kind's own API group and version.
+        """
+        namespace_segment = f"/namespaces/{namespace}" if namespace else ""
+        return f"{group or self.group}{namespace_segment}/{self.plural}"
 
 
 def without_status(obj: Object | None) -> Object | None:
@@ -77,106 +84,111 @@ def without_status(obj: Object | None) -> Object | None:
     return obj and {key: value for key, value in obj.items() if key not in _STATUS_KEYS}
 
 
-def _addresses(whole: Object) -> list[str]:
+def _addresses(manifest: Object) -> list[str]:
     """Return the addresses of the load balancer in the status of an Ingress or a Service."""
-    listed = whole.get("status", {}).get("loadBalancer", {}).get("ingress", ())
-    return sorted(filter(None, (each.get("ip") or each.get("hostname") for each in listed)))
+    entries = manifest.get("status", {}).get("loadBalancer", {}).get("ingress", ())
+    return sorted(filter(None, (entry.get("ip") or entry.get("hostname") for entry in entries)))
 
 
-def _ingress(whole: Object) -> Object:
-    metadata = whole["metadata"]
-    spec = dict(whole["spec"])
+def _ingress(manifest: Object) -> Object:
+    metadata = manifest["metadata"]
+    spec = dict(manifest["spec"])
     annotations = dict(metadata.get("annotations", {}))
     annotations.pop("kubectl.kubernetes.io/last-applied-configuration", None)
-    by_annotation = annotations.pop(_CLASS_ANNOTATION, "")
+    class_annotation = annotations.pop(_CLASS_ANNOTATION, "")
     return {
         "uid": metadata["uid"],
         "created": metadata["creationTimestamp"],
-        "class": spec.pop("ingressClassName", "") or by_annotation,
+        "class": spec.pop("ingressClassName", "") or class_annotation,
         "annotations": annotations,
         "spec": spec,
-        "addresses": _addresses(whole),
+        "addresses": _addresses(manifest),
     }
 
 
-def _ingress_class(whole: Object) -> Object:
+def _ingress_class(manifest: Object) -> Object:
     return {
-        "is_default": whole["metadata"].get("annotations", {}).get(_DEFAULT_ANNOTATION) == "true"
+        "is_default": manifest["metadata"].get("annotations", {}).get(_DEFAULT_ANNOTATION) == "true"
     }
 
 
-def _service(whole: Object) -> Object:
-    spec = whole["spec"]
+def _service(manifest: Object) -> Object:
+    spec = manifest["spec"]
     # TCP comes first, as UDP may have a port of the same number.
-    ports = sorted(spec.get("ports") or (), key=lambda each: each.get("protocol") != "TCP")
-    gateway = whole.get("metadata", {}).get("annotations", {}).get(GATEWAY_ANNOTATION)
+    ports = sorted(spec.get("ports") or (), key=lambda port: port.get("protocol") != "TCP")
+    gateway = manifest.get("metadata", {}).get("annotations", {}).get(GATEWAY_ANNOTATION)
     return {
         **({"gateway": gateway} if gateway else {}),
         **({"has_load_balancer": True} if spec.get("type") == "LoadBalancer" else {}),
-        "ports": [[each.get("name", ""), each["port"]] for each in ports],
-        "targets": {str(each["port"]): each.get("targetPort") for each in reversed(ports)},
+        "ports": [[port.get("name", ""), port["port"]] for port in ports],
+        # In `reversed` order the TCP port comes last, and so wins among ports of one number.
+        "targets": {str(port["port"]): port.get("targetPort") for port in reversed(ports)},
         "app_protocols": {
-            str(each["port"]): each["appProtocol"]
-            for each in reversed(ports)
-            if each.get("appProtocol")
+            str(port["port"]): port["appProtocol"]
+            for port in reversed(ports)
+            if port.get("appProtocol")
         },
         "external": spec.get("externalName", "") if spec.get("type") == "ExternalName" else "",
+        # A headless Service has the `clusterIP` "None".
         "cluster_ip": "" if spec.get("clusterIP") == "None" else spec.get("clusterIP", ""),
-        "addresses": _addresses(whole) or sorted(spec.get("externalIPs", ())),
+        "addresses": _addresses(manifest) or sorted(spec.get("externalIPs", ())),
     }
 
 
-def _slice(whole: Object) -> Object:
+def _slice(manifest: Object) -> Object:
     return {
-        "service": whole["metadata"].get("labels", {}).get(SERVICE_LABEL, ""),
-        "family": whole["addressType"],
-        "ports": {each.get("name", ""): each.get("port") for each in whole.get("ports") or ()},
-        "endpoints": [_endpoint(each) for each in whole.get("endpoints") or ()],
+        "service": manifest["metadata"].get("labels", {}).get(SERVICE_LABEL, ""),
+        "family": manifest["addressType"],
+        "ports": {port.get("name", ""): port.get("port") for port in manifest.get("ports") or ()},
+        "endpoints": [_endpoint(endpoint) for endpoint in manifest.get("endpoints") or ()],
     }
 
 
-def _endpoint(whole: Object) -> Object:
-    conditions = whole.get("conditions", {})
+def _endpoint(manifest: Object) -> Object:
+    """Trim one endpoint of an EndpointSlice, which normally stands for a pod."""
+    conditions = manifest.get("conditions", {})
     return {
-        "name": whole.get("targetRef", {}).get("name", ""),
-        "ip": whole["addresses"][0],  # Kubernetes gives further ones no meaning.
+        "name": manifest.get("targetRef", {}).get("name", ""),
+        "ip": manifest["addresses"][0],  # Kubernetes defines no meaning for further addresses.
         "serves": serves(conditions),
-        "is_ending": is_terminating(conditions),  # Saved copies have this key.
+        "is_ending": is_terminating(conditions),  # The copies on disk fix this key's name.
     }
 
 
-def _secret(whole: Object) -> Object:
-    values = whole.get("data", {})
-    kept = {key: value for key, value in values.items() if key in _SECRET_KEYS}
-    # With `auth-secret-type: auth-map` each key is a user. Other secrets stay out of memory.
+def _secret(manifest: Object) -> Object:
+    values = manifest.get("data", {})
+    trimmed = {key: value for key, value in values.items() if key in _SECRET_KEYS}
+    # With `auth-secret-type: auth-map` each key is a user, and its value a password hash. Other
+    # values are blanked, so that unrelated secrets stay out of memory.
     users = {key: value if _is_password_hash(value) else "" for key, value in values.items()}
-    return {**kept, "users": users} if any(users.values()) else kept
+    return {**trimmed, "users": users} if any(users.values()) else trimmed
 
 
 def _is_password_hash(encoded: str | None) -> bool:
+    """Return whether a Secret's Base64 value is a password hash that meshlb can check."""
     if not encoded or len(encoded) > _HASH_CHARACTERS_MAX:
         return False
     try:
         return not password_hashes.fault_of(base64.b64decode(encoded).strip())
-    except ValueError:  # One odd value must not end the watch of all Secrets.
+    except ValueError:  # One malformed value must not end the watch of all Secrets.
         return False
 
 
-def _config_map(whole: Object) -> Object:
-    return dict(whole.get("data") or {})
+def _config_map(manifest: Object) -> Object:
+    return dict(manifest.get("data") or {})
 
 
-def _ca_config_map(whole: Object) -> Object:
-    # Each namespace has a copy of the cluster's CA.
-    return {"ca.crt": sys.intern((whole.get("data") or {}).get("ca.crt", ""))}
+def _ca_config_map(manifest: Object) -> Object:
+    # Each namespace has a ConfigMap with the cluster's CA; interning keeps only one copy in memory.
+    return {"ca.crt": sys.intern((manifest.get("data") or {}).get("ca.crt", ""))}
 
 
-def _namespace(whole: Object) -> Object:
-    return {"labels": whole["metadata"].get("labels") or {}}
+def _namespace(manifest: Object) -> Object:
+    return {"labels": manifest["metadata"].get("labels") or {}}
 
 
-def _gateway_object(whole: Object) -> Object:
-    metadata = whole["metadata"]
+def _gateway_object(manifest: Object) -> Object:
+    metadata = manifest["metadata"]
     annotations = metadata.get("annotations") or {}
     return {
         "uid": metadata["uid"],
@@ -184,8 +196,8 @@ def _gateway_object(whole: Object) -> Object:
         "generation": metadata.get("generation", 1),
         "version": metadata.get("resourceVersion", ""),
         "annotations": {k: v for k, v in annotations.items() if k.startswith(OWN_PREFIX)},
-        "spec": whole.get("spec") or {},
-        "status": whole.get("status") or {},
+        "spec": manifest.get("spec") or {},
+        "status": manifest.get("status") or {},
     }
 
 
@@ -205,8 +217,9 @@ SECRETS: Final = Kind(
 
 
 def _gateway_kind(name: str, plural: str, *versions: str, domain: str = "k8s.io") -> Kind:
-    group, *older = (f"/apis/gateway.networking.{domain}/{each}" for each in versions)
-    return Kind(group, plural, _gateway_object, _ALL, name, tuple(older), is_optional=True)
+    """Return a kind of the Gateway API; `versions` has the preferred API version first."""
+    group, *older_groups = (f"/apis/gateway.networking.{domain}/{version}" for version in versions)
+    return Kind(group, plural, _gateway_object, _ALL, name, tuple(older_groups), is_optional=True)
 
 
 GATEWAY_CLASSES: Final = _gateway_kind("GatewayClass", "gatewayclasses", "v1", "v1beta1")
@@ -227,11 +240,16 @@ CA_CONFIG_MAPS: Final = Kind(
 
 
 def gateway_scopes(namespaces: Sequence[str]) -> list[tuple[Kind, str]]:
-    """Return the collections that the Gateway API needs; no `namespaces` means all."""
+    """Return the (kind, namespace) pairs to watch for the Gateway API.
+
+    If `namespaces` is empty, all are watched. The namespace "" means the whole cluster.
+    """
     kinds = (GATEWAYS, HTTP_ROUTES, GRPC_ROUTES, REFERENCE_GRANTS, CA_CONFIG_MAPS)
     policies = (BACKEND_TLS_POLICIES, BACKEND_TRAFFIC_POLICIES)
-    within = [(kind, namespace) for namespace in namespaces or [""] for kind in (*kinds, *policies)]
-    return [(GATEWAY_CLASSES, ""), (NAMESPACES, ""), *within]
+    namespaced = [
+        (kind, namespace) for namespace in namespaces or [""] for kind in (*kinds, *policies)
+    ]
+    return [(GATEWAY_CLASSES, ""), (NAMESPACES, ""), *namespaced]
 
 
 GATEWAY_KINDS: Final[Mapping[str, Kind]] = MappingProxyType(

@@ -1,8 +1,9 @@
-"""A node's copy of objects in Kubernetes, kept current by a list and a watch for each collection.
+"""The mirror: a node's cache of Kubernetes objects, like the informers of client-go.
 
-A collection is one kind of object, in one namespace or in all. A node must keep serving while the
-API server is down. So a failed request changes nothing, a list replaces a collection only once it
-is complete, and the copy is saved on disk so that a node can start from it.
+A collection is one kind of object, in one namespace or in all; a list and a watch keep it current.
+A node must keep serving while the API server is down. So a failed request changes nothing, a list
+replaces a collection only once it is complete, and a copy is saved on disk so that a node can start
+from it.
 
 A collection is in one of these states (`CollectionState`):
 
@@ -12,14 +13,14 @@ A collection is in one of these states (`CollectionState`):
     FAILING    the last known; `fault` says why         WATCHING once the failed request succeeds
     ABSENT     none: an optional kind gets 403 or 404   WATCHING once a list is complete
 
-A kind is *undefined* if it gets 404, as when its CRD is not installed. If it has objects, it
-becomes ABSENT only after `UNDEFINED_S_MIN` of that.
+A kind gets 404 if its CRD is not installed, for example. A collection that has objects becomes
+ABSENT only after it has got 404 for `UNDEFINED_S_MIN`.
 
 A collection begins in LISTING. A failed request leads from any state to FAILING or ABSENT, unless
 the failure is expected; `Mirror._take_failure` has the rules.
 
-`Mirror.follow` adds collections, and `run` has a task in `_list_and_watch` for each, like an
-informer of client-go. Every change passes through `_set`, which calls the `listeners`.
+`Mirror.follow` adds collections, and `run` has a task in `_list_and_watch` for each. Every change
+passes through `_set`, which calls the `listeners`.
 """
 
 import math
@@ -65,7 +66,7 @@ RELIST_S_MAX: Final = 30.0
 """The longest pause if lists succeed and watches fail, as in client-go: lists are expensive."""
 
 FAULTS_SHOWN_MAX: Final = 3
-"""How many refusals a fault spells out; it counts the others."""
+"""How many error messages `summarize` spells out; it only counts the others."""
 
 FRESH_S_MAX: Final = 3.0
 """How long a node that has a saved copy waits for a fresh list."""
@@ -81,14 +82,15 @@ It also applies to BackendTLSPolicies once there is a Gateway. Other optional ki
 """
 
 UNDEFINED_S_MIN: Final = 30.0
-"""How long a kind must be undefined before its objects are dropped: an API server that is starting
-may not know it yet."""
+"""How long a kind must get 404 before its objects are dropped: an API server that is starting may
+not know the kind yet.
+"""
 
 WatchScope = tuple[Kind, str]
 """A kind of object in a namespace; the empty namespace stands for all."""
 
 Listener = Callable[[Kind, Name, Object | None, Object | None], None]
-"""A callback for a changed object: (kind, name, old version, new version)."""
+"""A callback for a changed object: (kind, name, old version or None, new version or None)."""
 
 _PART: Final = "Kubernetes watches"
 _DENIALS: Final = (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND)
@@ -97,11 +99,11 @@ log = structlog.get_logger()
 
 
 def summarize(faults: Iterable[str]) -> str:
-    """Return the different faults in one line; empty if there are none."""
-    different = [each for each in dict.fromkeys(faults) if each]
-    shown = different[:FAULTS_SHOWN_MAX]
-    if len(different) > len(shown):
-        shown.append(f"and {len(different) - len(shown)} more")
+    """Join the distinct error messages in `faults` into one line; empty if there are none."""
+    distinct = [fault for fault in dict.fromkeys(faults) if fault]
+    shown = distinct[:FAULTS_SHOWN_MAX]
+    if len(distinct) > len(shown):
+        shown.append(f"and {len(distinct) - len(shown)} more")
     return "; ".join(shown)
 
 
@@ -124,8 +126,11 @@ class MirroredCollection:
     # Its content
     objects: dict[Name, Object] = field(default_factory=dict)
     heard_at: float | None = None
-    """When the objects were last known to be current, in seconds of the wall clock; None if they
-    have never been listed, nor found to be undefined."""
+    """When the objects were last known to be current, in seconds of the wall clock.
+
+    It is None while they are unknown: no list has succeeded, no copy was loaded, and no 404 has
+    shown that there are none.
+    """
     saved: SavedCopy | None = None
     """Its copy on the disk; None if the node has no folder for it."""
 
@@ -133,23 +138,23 @@ class MirroredCollection:
     version: str = ""
     """The `resourceVersion` at which the next watch begins; empty if a list has to come first."""
     group: str = ""
-    """The API group and version that has answered the latest list."""
+    """The URL path of the API group and version that has answered the latest list."""
     watch_cancel: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """The scope of the watch. It gets a deadline if an object cannot be read, to force a list."""
+    """The watch's cancel scope. If an object cannot be parsed, a deadline forces a new list."""
     reread_s: float = RETRY_S_MIN
-    """The time until that deadline; it doubles while the object stays unreadable."""
+    """The time until that deadline; it doubles while the object still cannot be parsed."""
 
     # For the state FAILING
     fault: str = ""
     """Why the latest request has failed; empty if it has not."""
     is_watch_failing: bool = False
-    """Whether the fault is that of a watch, so that a successful list does not end it."""
+    """Whether `fault` comes from a watch, in which case a successful list does not clear it."""
 
     # For the state ABSENT
     absence: ApiError | None = None
     """The 403 or 404 after which an optional kind is treated as having no objects."""
     undefined_at: float | None = None
-    """Since when an API server that is otherwise working has not known the kind."""
+    """Since when the kind has got 404 from an API server that is otherwise working."""
 
     # For other tasks
     tried: trio.Event = field(default_factory=trio.Event)
@@ -157,7 +162,7 @@ class MirroredCollection:
     known: trio.Event = field(default_factory=trio.Event)
     """Set once there are objects, from a list or a saved copy, or the node does without them."""
     task_cancel: trio.CancelScope = field(default_factory=trio.CancelScope)
-    """The scope of the task that lists and watches; `Mirror.forget` cancels it."""
+    """The cancel scope of the task that lists and watches; `Mirror.forget` cancels it."""
 
     def __str__(self) -> str:
         return self.kind.plural + (f" in {self.namespace}" if self.namespace else "")
@@ -175,27 +180,29 @@ class MirroredCollection:
 
     @property
     def file_name(self) -> str:
-        """The name of its saved copy."""
+        """The file name of the collection's copy on disk."""
+        # The controller's own ConfigMap has the same plural, and must have another file.
         stem = "ca-configmaps" if self.kind is CA_CONFIG_MAPS else self.kind.plural
         if self.namespace:
             return f"{stem}_{self.namespace}.json"
         return f"{stem}.json"
 
-    def reduce(self, whole: Object) -> Object | None:
-        """Return the part of an object to keep.
+    def reduce(self, manifest: Object) -> Object | None:
+        """Return an object from the API server, trimmed to the fields that meshlb reads.
 
-        If a bug makes a Service, EndpointSlice or Secret unreadable, its last version stays until
-        the next list. Doing without an object of another kind could open a route, so there the
-        exception ends the watch.
+        If trimming a Service, EndpointSlice or Secret fails because of a bug, this returns its last
+        version (None if it is new), which stays until the next list. Doing without an object of
+        another kind could remove an access rule from a route, so there the exception ends the
+        watch.
         """
         if self.kind not in (SERVICES, SLICES, SECRETS):
-            return self.kind.reduce(whole)
+            return self.kind.reduce(manifest)
         with Contained(_PART):
-            return self.kind.reduce(whole)
-        # `Contained` has caught an exception.
-        reread_at = trio.current_time() + self.reread_s
-        self.watch_cancel.deadline = min(self.watch_cancel.deadline, reread_at)
-        return self.objects.get(Name.of(whole))
+            return self.kind.reduce(manifest)
+        # `Contained` has suppressed an exception. End the watch soon, to list the objects again.
+        relist_at = trio.current_time() + self.reread_s
+        self.watch_cancel.deadline = min(self.watch_cancel.deadline, relist_at)
+        return self.objects.get(Name.of(manifest))
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,8 +210,11 @@ class Snapshot:
     """A collection at one moment, for the thread that saves it.
 
     Attributes:
+        saved: the files to write.
+        heard_at: when the objects were last known to be current, by the wall clock.
         only: the names of the objects to save; None for all.
-        as_whole: put all in one file, the only one that releases up to 0.2.0 read.
+        as_whole: whether to put all objects in one file, without a separate file of changes.
+            Releases up to 0.2.0 read only that one file.
     """
 
     saved: SavedCopy
@@ -222,19 +232,19 @@ class Snapshot:
 
 
 class Mirror:
-    """The collections that a node follows.
+    """Caches the collections of objects that a node watches, and reports their changes.
 
     Attributes:
-        listeners: called for each object that is added, changed or removed, just before that. If
-            one fails, all are called again after the next list.
+        listeners: callbacks for each object that is added, changed or removed; they run just before
+            the cache changes. If one fails, all are called again after the next list.
         on_unlisted: called when the result of `unlisted` may have changed.
-        permanent: the collections that are followed for as long as the node runs.
+        permanent: the collections that are watched for as long as the node runs.
         retained: the objects whose last version stays when they are deleted, also on the disk.
-        deleted: those of them that no longer exist.
+        deleted: those of the `retained` objects that no longer exist in Kubernetes.
     """
 
     def __init__(self, api: Api, folder: Path | None) -> None:
-        """Follow nothing yet; copies are saved in `folder`, if there is one."""
+        """Watch nothing yet; copies of the collections are saved in `folder`, unless it is None."""
         self.api = api
         self._folder = folder
         self.listeners: list[Listener] = []
@@ -244,6 +254,7 @@ class Mirror:
         self.deleted: set[tuple[Kind, Name]] = set()
         self._collections: dict[WatchScope, MirroredCollection] = {}
         self._used_secrets: Collection[Name] | None = None
+        """The Secrets that may be saved on disk; None until `use_secrets` is called."""
         self._unsaved: set[MirroredCollection] = set()
         self._has_unsaved = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -251,21 +262,22 @@ class Mirror:
         """Set and replaced when an absent kind appears, so that the others are listed again."""
         self._appeared_at = -math.inf
         self._has_tls_policies = trio.Event()
+        """Set once a BackendTLSPolicy has been seen; only then are ConfigMaps with CAs listed."""
 
     @property
     def fault(self) -> str:
         """Why some objects may be outdated; empty if all are current."""
-        return summarize(each.fault for each in self._collections.values())
+        return summarize(collection.fault for collection in self._collections.values())
 
     @property
     def missing_rights(self) -> str:
-        """The optional kinds that the node may not read, though it sees Gateways."""
+        """An error about the optional kinds that RBAC forbids; empty while there is no Gateway."""
         if not any(self.all(GATEWAYS)):
             return ""
         return summarize(
-            f"cannot list {each}: {each.absence}"
-            for each in self._collections.values()
-            if each.absence is not None and each.absence.status == HTTPStatus.FORBIDDEN
+            f"cannot list {collection}: {collection.absence}"
+            for collection in self._collections.values()
+            if collection.absence is not None and collection.absence.status == HTTPStatus.FORBIDDEN
         )
 
     def is_current(self, kind: Kind, namespace: str) -> bool:
@@ -274,17 +286,17 @@ class Mirror:
         return collection is not None and collection.state is CollectionState.WATCHING
 
     def unlisted(self, kind: Kind) -> set[str]:
-        """Return the namespaces whose objects of a kind are unknown; "" stands for all."""
+        """Return the namespaces in which `kind` has not been listed yet; "" stands for all."""
         collections = (each for each in self._collections.values() if each.kind is kind)
         return {each.namespace for each in collections if each.heard_at is None}
 
     def path_of(self, kind: Kind, name: Name) -> str:
-        """Return the path of an object, in the version of the API that the server has."""
+        """Return the URL path of an object, in the version of the API that the server has."""
         collection = self.covering(kind, name.namespace)
         return f"{kind.path(name.namespace, collection.group if collection else '')}/{name.name}"
 
     def covering(self, kind: Kind, namespace: str) -> MirroredCollection | None:
-        """Return the collection with the objects of a namespace; None if it is not followed."""
+        """Return the collection that covers `kind` in `namespace`; None if it is not watched."""
         return self._collections.get((kind, "")) or self._collections.get((kind, namespace))
 
     def get(self, kind: Kind, name: Name) -> Object | None:
@@ -299,8 +311,11 @@ class Mirror:
                 yield from collection.objects.items()
 
     def follow(self, scopes: Iterable[WatchScope]) -> list[MirroredCollection]:
-        """Follow these collections too, and return them."""
-        found = {}
+        """Watch these collections too, and return them without duplicates.
+
+        A new collection begins with the objects of its saved copy, if it has one.
+        """
+        collections = {}
         for kind, namespace in scopes:
             collection = self.covering(kind, namespace)
             if collection is None:
@@ -310,11 +325,11 @@ class Mirror:
                     self._load(collection)
                 if self._nursery is not None:
                     self._nursery.start_soon(keep_running, _PART, self._keep_current, collection)
-            found[id(collection)] = collection
-        return list(found.values())
+            collections[id(collection)] = collection
+        return list(collections.values())
 
     def forget(self, scopes: Iterable[WatchScope]) -> None:
-        """Stop following these collections, unless they are `permanent`."""
+        """Stop watching these collections and drop their objects, unless they are `permanent`."""
         for scope in set(scopes) - self.permanent:
             if (collection := self._collections.pop(scope, None)) is not None:
                 collection.task_cancel.cancel()
@@ -322,33 +337,33 @@ class Mirror:
                 self._unsaved.discard(collection)
 
     async def wait_for(self, scopes: Iterable[WatchScope]) -> None:
-        """Follow these collections, and wait for their lists, or else for their saved copies."""
+        """Watch these collections, and wait for their lists, or else for their saved copies."""
         collections = self.follow(scopes)
         with trio.move_on_after(FRESH_S_MAX):
-            for each in collections:
-                await each.tried.wait()
-        for each in collections:
-            await each.known.wait()
+            for collection in collections:
+                await collection.tried.wait()
+        for collection in collections:
+            await collection.known.wait()
 
     def use_secrets(self, names: Collection[Name]) -> None:
-        """Save these Secrets, and no others."""
+        """Set which Secrets are in use; only these are saved on disk."""
         if names != self._used_secrets:
             self._used_secrets = names
-            for each in self._collections.values():
-                if each.kind is SECRETS:
-                    self._note_unsaved(each)
+            for collection in self._collections.values():
+                if collection.kind is SECRETS:
+                    self._note_unsaved(collection)
 
     async def run(self) -> None:
         """Keep all collections current until cancelled; it may be run again afterwards."""
         try:
             async with trio.open_nursery() as self._nursery:
-                for each in self._collections.values():
-                    self._nursery.start_soon(keep_running, _PART, self._keep_current, each)
+                for collection in self._collections.values():
+                    self._nursery.start_soon(keep_running, _PART, self._keep_current, collection)
                 await keep_running("saved Kubernetes objects", self._keep_saving)
         finally:
             self._nursery = None
-            for each in self._collections.values():
-                self._note_split_copy(each)
+            for collection in self._collections.values():
+                self._note_split_copy(collection)
             # Save in a thread: after an upgrade, this process still serves its remaining clients.
             with trio.CancelScope(shield=True), Contained("saved Kubernetes objects"):
                 await in_own_thread(self._save, self._take_unsaved())
@@ -358,6 +373,7 @@ class Mirror:
     # Listing and watching
 
     async def _keep_current(self, collection: MirroredCollection) -> None:
+        """Run `_list_and_watch`; if a bug ends it, mark the collection as failing, and re-raise."""
         try:
             await self._list_and_watch(collection)
         except Exception:
@@ -381,16 +397,18 @@ class Mirror:
                 backoff_s_max = RETRY_S_MAX
                 try:
                     # A cancel scope can be entered only once, so a new one takes over the deadline.
-                    reread_at = collection.watch_cancel.deadline
-                    collection.watch_cancel = trio.CancelScope(deadline=reread_at)
+                    relist_at = collection.watch_cancel.deadline
+                    collection.watch_cancel = trio.CancelScope(deadline=relist_at)
                     if not collection.version:
                         collection.watch_cancel.deadline = math.inf
                         await self._list(collection)
+                        # If the watch fails after this list, the next attempt has to list again,
+                        # which is expensive.
                         backoff_s_max = RELIST_S_MAX
                     with collection.watch_cancel:
                         await self._watch(collection)
                     if collection.watch_cancel.cancelled_caught:
-                        # An object was unreadable, and only a list brings it again.
+                        # An object could not be parsed, and only a new list delivers it again.
                         collection.version = ""
                         collection.reread_s = min(2 * collection.reread_s, RELIST_S_MAX)
                         continue
@@ -399,7 +417,7 @@ class Mirror:
                     retry_after_s = self._take_failure(
                         collection, error, keeps_failing=keeps_failing
                     )
-                    if collection.absence is error:
+                    if collection.absence is error:  # This error has made the collection ABSENT.
                         await self._pause_while_absent(collection.kind, retry_after_s)
                         continue
                 if trio.current_time() > began_at + 2 * RETRY_S_MAX:
@@ -414,6 +432,7 @@ class Mirror:
             await policies.known.wait()
             await policies.tried.wait()
         if not self._has_tls_policies.is_set():
+            # Without a policy no ConfigMap is needed, so nothing has to wait for this collection.
             self._replace(config_maps, {})
             config_maps.known.set()
             config_maps.tried.set()
@@ -422,6 +441,7 @@ class Mirror:
     async def _pause_while_absent(self, kind: Kind, retry_after_s: float) -> None:
         """Wait until an absent kind should be listed again; see `POLL_EVERY_S`."""
         await trio.sleep(max(retry_after_s, 2 * RETRY_S_MIN))
+        # Shortly after another kind has appeared, the short pause above is all.
         if trio.current_time() > self._appeared_at + POLL_EVERY_S:
             is_needed = kind is BACKEND_TLS_POLICIES and any(self.all(GATEWAYS))
             pause_s = POLL_EVERY_S if kind is GATEWAY_CLASSES or is_needed else WATCH_S
@@ -429,24 +449,26 @@ class Mirror:
                 await self._appeared.wait()
 
     async def _list(self, collection: MirroredCollection) -> None:
-        """Replace the objects in one step, so that no route is made from half a list."""
+        """List a collection, and swap in all objects at once, so that no route sees half a list."""
         kind = collection.kind
-        asked_at = time.time()
+        requested_at = time.time()
 
-        def keep(whole: Object) -> tuple[Name, Object | None]:
-            # Compare while the list streams in, so that the final replacement is quick.
-            name = Name.of(whole)
-            new = collection.reduce(whole)
+        def trim_and_compare(manifest: Object) -> tuple[Name, Object | None]:
+            # Compare while the list streams in: an unchanged object keeps its identity, so that the
+            # final replacement is quick.
+            name = Name.of(manifest)
+            new = collection.reduce(manifest)
             old = collection.objects.get(name)
             if old == new:
                 return name, old
             return name, new
 
+        # A cluster with older CRDs answers 404 for the latest API version; try the older ones.
         groups = (kind.group, *kind.older_groups)
         for group in groups:
             try:
                 path = kind.path(collection.namespace, group)
-                listed, version = await self.api.list(path, kind.query, keep)
+                listed, version = await self.api.list(path, kind.query, trim_and_compare)
                 break
             except ApiError as error:
                 if error.status != HTTPStatus.NOT_FOUND or group == groups[-1]:
@@ -456,69 +478,85 @@ class Mirror:
         collection.undefined_at = None
         if collection.absence is not None:
             self._end_absence(collection)
-        if collection.watch_cancel.deadline == math.inf:  # All objects were readable.
+        if collection.watch_cancel.deadline == math.inf:  # All objects could be parsed.
             collection.reread_s = RETRY_S_MIN
         objects = {name: obj for name, obj in listed if obj is not None}
-        self._take_list(collection, objects, asked_at)
+        self._take_list(collection, objects, requested_at)
 
     def _end_absence(self, collection: MirroredCollection) -> None:
-        """Have the other absent kinds listed too: CRDs and RBAC rules tend to arrive together."""
+        """Record that an absent kind has appeared, and have the other absent kinds listed again.
+
+        CRDs and RBAC rules tend to be installed together.
+        """
         collection.absence = None
         self._appeared.set()
         self._appeared = trio.Event()
         self._appeared_at = trio.current_time()
         if collection.kind is GATEWAY_CLASSES:
-            for each in self._collections.values():
-                if each.absence is not None:  # It may have objects by now.
-                    self._set_heard_at(each, None)
+            # The Gateway API has just become available, so other absent kinds may have objects by
+            # now.
+            for other in self._collections.values():
+                if other.absence is not None:
+                    self._set_heard_at(other, None)
 
     def _take_list(
-        self, collection: MirroredCollection, listed: Mapping[Name, Object], asked_at: float
+        self, collection: MirroredCollection, listed: Mapping[Name, Object], requested_at: float
     ) -> None:
+        """Replace a collection's objects by the result of a complete list request."""
         self._replace(collection, listed)
-        self._set_heard_at(collection, asked_at)
+        self._set_heard_at(collection, requested_at)
         collection.known.set()
         self._note_unsaved(collection)
         if not collection.is_watch_failing:
             self._set_fault(collection, "")
 
-    def _set_heard_at(self, collection: MirroredCollection, heard_at: float | None) -> None:
+    def _set_heard_at(self, collection: MirroredCollection, synced_at: float | None) -> None:
         was_unlisted = collection.heard_at is None
-        is_unlisted = heard_at is None
-        collection.heard_at = heard_at
+        is_unlisted = synced_at is None
+        collection.heard_at = synced_at
         if is_unlisted != was_unlisted:
             self._note_unsaved(collection)
             self.on_unlisted()
 
     async def _watch(self, collection: MirroredCollection) -> None:
-        """Watch until a request fails, or ends at once as at a server that is shutting down."""
+        """Run one watch request after another, until one fails.
+
+        This returns, so that the caller backs off, if a watch ends at once and without an event, as
+        it does at a server that is shutting down.
+        """
         kind = collection.kind
         on_event = partial(self._take_event, collection)
         path = kind.path(collection.namespace, collection.group)
         on_accepted = partial(self._set_fault, collection, "")
         while True:
-            earliest = trio.current_time() + RETRY_S_MIN
+            next_watch_at = trio.current_time() + RETRY_S_MIN
             version = collection.version
             await self.api.watch(path, kind.query, version, on_event, on_accepted)
-            if collection.version == version and trio.current_time() < earliest:
+            if collection.version == version and trio.current_time() < next_watch_at:
                 return
-            await trio.sleep_until(earliest)
+            await trio.sleep_until(next_watch_at)
 
     def _take_failure(
         self, collection: MirroredCollection, error: ApiError, *, keeps_failing: bool
     ) -> float:
-        """Record a failed request, which changes no object; return the shortest pause after it."""
+        """Update a collection's state after a failed list or watch.
+
+        Return the least number of seconds to wait before the next request. `keeps_failing` says
+        that the backoff has reached `RETRY_S_MAX`.
+        """
         was_watch = bool(collection.version)
         if error.status != HTTPStatus.TOO_MANY_REQUESTS:
             # List again: a server restored from a backup would accept the old version and never
             # send an event. An overloaded server is spared the list.
             collection.version = ""
-        if error.status == HTTPStatus.GONE and was_watch:  # That only asks for a new list.
+        if error.status == HTTPStatus.GONE and was_watch:  # 410 only asks for a new list.
             return error.retry_after_s
+
         if collection.kind.is_optional and not was_watch and self._is_absent(collection, error):
             collection.absence = error
             if error.status == HTTPStatus.NOT_FOUND and collection.kind is BACKEND_TLS_POLICIES:
-                self._set_heard_at(collection, time.time())  # Without a definition there are none.
+                # Without the CRD no policy can exist, so the objects are known: there are none.
+                self._set_heard_at(collection, time.time())
             self._replace(collection, {})
             collection.known.set()
             self._set_fault(collection, "")
@@ -538,10 +576,14 @@ class Mirror:
         return error.retry_after_s
 
     def _is_absent(self, collection: MirroredCollection, error: ApiError) -> bool:
-        """Return whether a refused list means that the node does without an optional kind."""
+        """Return whether a failed list means that the node does without an optional kind.
+
+        That is so at once after a 403 or 404 if the collection has no objects, and otherwise only
+        after 404s for `UNDEFINED_S_MIN`. This also keeps `undefined_at` up to date.
+        """
         now = trio.current_time()
-        is_undefined = error.status == HTTPStatus.NOT_FOUND and self._is_any_current()
-        if not is_undefined:
+        is_crd_missing = error.status == HTTPStatus.NOT_FOUND and self._is_any_current()
+        if not is_crd_missing:
             collection.undefined_at = None
         elif collection.undefined_at is None:
             collection.undefined_at = now
@@ -554,34 +596,41 @@ class Mirror:
         return any(self.is_current(*scope) for scope in self._collections)
 
     def _is_denial_expected(self, collection: MirroredCollection) -> bool:
-        """Return whether a refusal is expected: a role for some namespaces cannot read classes."""
-        is_unread = collection.kind is INGRESS_CLASSES and not collection.objects
-        return is_unread and (INGRESSES, "") not in self._collections
+        """Return whether a 403 or 404 for this collection is normal, and not a fault.
+
+        IngressClasses are cluster-scoped, so a role for only some namespaces cannot read them.
+        """
+        has_no_ingress_classes = collection.kind is INGRESS_CLASSES and not collection.objects
+        return has_no_ingress_classes and (INGRESSES, "") not in self._collections
 
     def _can_start_without(self, collection: MirroredCollection) -> bool:
-        """Return whether other namespaces can be served, though this collection is refused.
+        """Return whether the node may become ready, although it may not read this collection.
 
-        A node that is refused a kind in all namespaces stays unready: it would replace a good one.
+        It may for the IngressClasses, and for a kind that it can read in another namespace. A node
+        that is refused a kind in all namespaces stays unready, or it would replace a working node.
         """
         kind = collection.kind
         return (kind, collection.namespace) in self.permanent and (
             kind is INGRESS_CLASSES
-            or any(each.kind is kind and each.heard_at for each in self._collections.values())
+            or any(other.kind is kind and other.heard_at for other in self._collections.values())
         )
 
-    def _take_event(self, collection: MirroredCollection, event: str, whole: Object) -> None:
-        collection.version = whole["metadata"]["resourceVersion"]
+    def _take_event(
+        self, collection: MirroredCollection, event_type: str, manifest: Object
+    ) -> None:
+        collection.version = manifest["metadata"]["resourceVersion"]
         collection.heard_at = time.time()
-        if event != "BOOKMARK":
-            new = None if event == "DELETED" else collection.reduce(whole)
-            self._set(collection, Name.of(whole), new)
+        # A bookmark only advances the `resourceVersion`.
+        if event_type != "BOOKMARK":
+            new = None if event_type == "DELETED" else collection.reduce(manifest)
+            self._set(collection, Name.of(manifest), new)
 
     def _replace(self, collection: MirroredCollection, objects: Mapping[Name, Object]) -> None:
         for name in collection.objects.keys() | objects.keys():
             self._set(collection, name, objects.get(name))
 
     def _set(self, collection: MirroredCollection, name: Name, new: Object | None) -> None:
-        """Store an object, or remove it if `new` is None, and tell the listeners of a change."""
+        """Store an object, or remove it if `new` is None; call the `listeners` if it changed."""
         old = collection.objects.get(name)
         if old is not None and (key := (collection.kind, name)) in self.retained:
             is_deleted = new is None
@@ -591,7 +640,7 @@ class Mirror:
                 for listener in self.listeners:
                     listener(collection.kind, name, old, old)
             if is_deleted:
-                return  # Its last version stays.
+                return  # The last version of a retained object stays.
         if new is old or new == old:
             return
         for listener in self.listeners:
@@ -602,33 +651,36 @@ class Mirror:
             collection.objects[name] = new
         if collection.kind is BACKEND_TLS_POLICIES:
             self._has_tls_policies.set()
+        # Secrets that are not in use are not saved, so their changes need no save.
         if collection.kind is not SECRETS or name in (self._used_secrets or ()):
             self._note_unsaved(collection)
 
     def _set_fault(self, collection: MirroredCollection, fault: str) -> None:
         """Set or clear a fault; log only the first collection to fail, and the last to recover."""
-        before = self.fault
+        previous_fault = self.fault
         collection.fault = fault
         collection.is_watch_failing = False
         collection.tried.set()
         if fault:
             self._note_split_copy(collection)
-        if self.fault and not before:
+        if self.fault and not previous_fault:
             log.warning("cannot watch Kubernetes; keeping the known objects", reason=self.fault)
-        elif before and not self.fault:
+        elif previous_fault and not self.fault:
             log.info("watching Kubernetes again")
 
     # Saved copies
 
     async def _keep_saving(self) -> None:
+        """Save changed collections on disk, at most once every `SAVE_EVERY_S`."""
         while True:
             await self._has_unsaved.wait()
             unsaved = self._unsaved
             try:
                 await in_own_thread(self._save, self._take_unsaved())
             except Exception:
-                for each in unsaved.intersection(self._collections.values()):
-                    self._note_unsaved(each)
+                # A bug: queue the collections again, unless they were forgotten meanwhile.
+                for collection in unsaved.intersection(self._collections.values()):
+                    self._note_unsaved(collection)
                 raise
             await trio.sleep(SAVE_EVERY_S)
 
@@ -638,37 +690,39 @@ class Mirror:
             self._has_unsaved.set()
 
     def _note_split_copy(self, collection: MirroredCollection) -> None:
-        """Have a copy saved again if its changes are stored separately; see `_take_unsaved`."""
+        """Have a copy saved again if it has a separate file of changes; see `_take_unsaved`."""
         if collection.saved is not None and collection.saved.has_changes:
             self._note_unsaved(collection)
 
     def _take_unsaved(self) -> list[Snapshot]:
-        """Return a snapshot of each collection whose copy is outdated.
+        """Return a snapshot of each collection whose copy is outdated, and clear `_unsaved`.
 
-        If the node stops or loses the API server, each copy becomes one file, to allow a downgrade.
+        If the node stops or loses the API server, each copy is compacted into one file, so that a
+        downgrade to a release up to 0.2.0 finds all objects.
         """
         unsaved = self._unsaved
         self._unsaved = set()
         self._has_unsaved = trio.Event()
-        used = self._used_secrets
+        used_secrets = self._used_secrets
         return [
             Snapshot(
-                each.saved,
-                each.objects.copy(),
-                each.heard_at,
-                only=used if each.kind is SECRETS else None,
-                as_whole=self._nursery is None or each.state is CollectionState.FAILING,
+                collection.saved,
+                collection.objects.copy(),
+                collection.heard_at,
+                only=used_secrets if collection.kind is SECRETS else None,
+                as_whole=self._nursery is None or collection.state is CollectionState.FAILING,
             )
-            for each in unsaved
-            if each.saved is not None
-            and each.heard_at is not None
-            and (each.kind is not SECRETS or used is not None)
+            for collection in unsaved
+            if collection.saved is not None
+            and collection.heard_at is not None
+            # Secrets are not saved before it is known which of them are in use.
+            and (collection.kind is not SECRETS or used_secrets is not None)
         ]
 
     def _save(self, snapshots: Iterable[Snapshot]) -> None:
-        for each in snapshots:
+        for snapshot in snapshots:
             try:
-                each.save()
+                snapshot.save()
             except (OSError, StoreError) as error:
                 log.warning(
                     "cannot save the objects of Kubernetes; a restart needs the API server",
@@ -682,16 +736,17 @@ class Mirror:
             return
         path = self._folder / collection.file_name
         collection.saved = SavedCopy(path, self.api.url, is_secret=collection.kind is SECRETS)
-        if (found := collection.saved.load()) is not None:
-            objects, heard_at = found
+        if (loaded := collection.saved.load()) is not None:
+            objects, synced_at = loaded
             with suppress(ValueError, LookupError, TypeError):  # An object is damaged.
                 self._replace(collection, objects)
                 self._unsaved.discard(collection)
-                collection.heard_at = heard_at
+                collection.heard_at = synced_at
                 collection.known.set()
         elif (
             collection.kind.is_optional
-            and any(each.heard_at for each in self._collections.values())
+            and any(other.heard_at for other in self._collections.values())
             and not path.exists()
         ):
-            collection.known.set()  # The process that saved the other kinds did without this one.
+            # The process that saved the other kinds did without this one, so do not wait for it.
+            collection.known.set()

@@ -1,10 +1,10 @@
-"""The pods of Services, from their EndpointSlices.
+"""Finds the pods of Kubernetes Services in their EndpointSlices, for pools that discover backends.
 
 This maps a Service's port to the ports of its pods; `terminating_pods` decides which pods get
 sessions. It implements `meshlb.upstream.discovery.pod_source.PodSource`.
 
-A pod is reached by IPv4, or by IPv6 if it has only that. If an EndpointSlice has no port of the
-Service's name for it, the number in `targetPort` applies.
+A pod is reached by IPv4, or by IPv6 if it has only that. If an EndpointSlice has no port with the
+name of the Service's port, the number in `targetPort` applies.
 """
 
 import time
@@ -29,11 +29,16 @@ class _Port(NamedTuple):
     target: int | None
 
     def number_in(self, ports: Mapping[str, int | None]) -> int | None:
-        """Return the pods' port among a slice's `ports`; a manual slice may use another name."""
+        """Return the port number of the pods, given an EndpointSlice's `ports` by name.
+
+        A slice that was written by hand may name the port differently than the Service does.
+        """
         if number := ports.get(self.name):
             return number
         if self.name or self.target in ports.values():
             return self.target
+        # The Service's port has no name, and the slice lacks its target: use the slice's lowest
+        # port.
         return min(filter(None, ports.values()), default=self.target)
 
 
@@ -41,12 +46,14 @@ class ServicePods:
     """The pods of all Services in the namespaces that pools refer to."""
 
     def __init__(self, mirror: Mirror) -> None:
-        """Use `mirror`, which must not follow anything yet."""
+        """Subscribe to `mirror`, the node's cache of objects; it must not watch anything yet."""
         self.mirror = mirror
         self._followed: set[WatchScope] = set()
+        """The (kind, namespace) pairs that this class has asked the mirror to watch."""
         self._slices: dict[Name, dict[str, Object]] = {}
-        """The slices of each Service, by their names."""
+        """The EndpointSlices of each Service, by their names."""
         self._changed: set[tuple[str, str]] = set()
+        """The (namespace, name) of the Services that have changed since `changed` last returned."""
         self._has_changed = trio.Event()
         mirror.listeners.append(self._note_change)
 
@@ -55,12 +62,14 @@ class ServicePods:
             self._changed.add(name)
         elif kind is SLICES:
             if old is not None:
-                self._changed.add(service := Name(name.namespace, old["service"]))
+                service = Name(name.namespace, old["service"])
+                self._changed.add(service)
                 self._slices.setdefault(service, {}).pop(name.name, None)
                 if not self._slices[service]:
                     del self._slices[service]
             if new is not None:
-                self._changed.add(service := Name(name.namespace, new["service"]))
+                service = Name(name.namespace, new["service"])
+                self._changed.add(service)
                 self._slices.setdefault(service, {})[name.name] = new
         if self._changed:
             self._has_changed.set()
@@ -68,7 +77,9 @@ class ServicePods:
     async def changed(self) -> Collection[tuple[str, str]]:
         """Wait for a change, and return the Services whose pods may differ since the last call."""
         await self._has_changed.wait()
-        changed, self._changed, self._has_changed = self._changed, set(), trio.Event()
+        changed = self._changed
+        self._changed = set()
+        self._has_changed = trio.Event()
         return changed
 
     async def wait_for(self, sources: Iterable[ServicePort]) -> None:
@@ -90,15 +101,22 @@ class ServicePods:
         return _serving(slices.values(), self._port(source))
 
     def standing(self, source: ServicePort) -> tuple[float | None, str]:
-        """Return (seconds since the pods were last known to be current, or None; fault or "")."""
-        both = self.mirror.follow(_watch_scopes([source]))
-        fault = next((each.fault for each in both if each.fault), "")
-        times = [each.heard_at for each in both if each.heard_at is not None]
-        if len(times) < len(both):
+        """Return (the age of a Service's pod list in seconds, an error message).
+
+        The age counts from when the list was last known to be current, and is None if the pods were
+        never listed. The message is empty if all is well.
+        """
+        # The pods depend on two collections: the Services and the EndpointSlices.
+        collections = self.mirror.follow(_watch_scopes([source]))
+        fault = next((collection.fault for collection in collections if collection.fault), "")
+        synced_times = [
+            collection.heard_at for collection in collections if collection.heard_at is not None
+        ]
+        if len(synced_times) < len(collections):
             return None, fault or "the API server has not answered yet"
         name = Name(source.namespace, source.service)
         fault = fault or fault_of_port(name, self.mirror.get(SERVICES, name), source.port)
-        return max(0.0, time.time() - min(times)), fault
+        return max(0.0, time.time() - min(synced_times)), fault
 
     async def fetch(self, source: ServicePort) -> Collection[Pod] | None:
         """Ask the API server for the pods now, as a watch may lag; None if it does not answer."""
@@ -121,30 +139,41 @@ def fault_of_port(name: Name, service: Object | None, port: str) -> str:
         return f"there is no Service {name}"
     if _port_of(service, port) is not None:
         return ""
-    known = ", ".join(f"{each} {number}".strip() for each, number in service["ports"])
-    return f"the Service {name} has no port {port}; it has: {known or 'none'}"
+    ports_text = ", ".join(
+        f"{port_name} {number}".strip() for port_name, number in service["ports"]
+    )
+    return f"the Service {name} has no port {port}; it has: {ports_text or 'none'}"
 
 
 def _port_of(service: Object, port: str) -> _Port | None:
+    """Return the port of a Service that has the name or number `port`; None if it has none."""
     targets = service.get("targets", {})
     ports = [(name, str(number), targets.get(str(number))) for name, number in service["ports"]]
-    found = [(name, target) for name, number, target in ports if port in (name, number)]
-    # ingress-nginx also accepts the port of the pods.
-    found += [(name, target) for name, _, target in ports if port == str(target)]
-    return next((_Port(name, to if isinstance(to, int) else None) for name, to in found), None)
+    matches = [(name, target) for name, number, target in ports if port in (name, number)]
+    # Like ingress-nginx, also accept the port's `targetPort`.
+    matches += [(name, target) for name, _, target in ports if port == str(target)]
+    return next(
+        (_Port(name, target if isinstance(target, int) else None) for name, target in matches), None
+    )
 
 
 def _serving(slices: Collection[Object], port: _Port | None) -> list[Pod]:
-    """Return the pods that serve; one with addresses of both families is reached by IPv4."""
+    """Return the pods that are backends; a dual-stack pod is reached by IPv4."""
     if port is None:
         return []
-    four = [each for each in slices if each["family"] == "IPv4"]  # FQDN is deprecated.
-    six = [each for each in slices if each["family"] == "IPv6"]
-    found = list(_in_slices(four, port, left_out=()))
-    if six:
-        # An endpoint without a name may be the second address of any other one.
-        known = {"", *(endpoint["name"] for each in four for endpoint in each["endpoints"])}
-        found += list(_in_slices(six, port, left_out=known if found else ()))
+
+    # The third address type, FQDN, is deprecated.
+    ipv4_slices = [each for each in slices if each["family"] == "IPv4"]
+    ipv6_slices = [each for each in slices if each["family"] == "IPv6"]
+    found = list(_in_slices(ipv4_slices, port, left_out=()))
+    if ipv6_slices:
+        # Skip the pods that have an IPv4 address too. An endpoint without a name ("") may be the
+        # second address of any of them.
+        ipv4_names = {
+            "",
+            *(endpoint["name"] for each in ipv4_slices for endpoint in each["endpoints"]),
+        }
+        found += list(_in_slices(ipv6_slices, port, left_out=ipv4_names if found else ()))
     return as_backends(
         staying=[pod for pod, is_terminating in found if not is_terminating],
         terminating=[pod for pod, is_terminating in found if is_terminating],
@@ -154,17 +183,18 @@ def _serving(slices: Collection[Object], port: _Port | None) -> list[Pod]:
 def _in_slices(
     slices: Iterable[Object], port: _Port, *, left_out: Collection[str]
 ) -> Iterator[tuple[Pod, bool]]:
-    """Yield each pod that serves, and whether it is terminating."""
-    for each in slices:
-        if number := port.number_in(each["ports"]):
-            for endpoint in each["endpoints"]:
-                name, ip = endpoint["name"], endpoint["ip"]
+    """Yield (pod, whether it is terminating) for each endpoint that is a backend."""
+    for endpoint_slice in slices:
+        if number := port.number_in(endpoint_slice["ports"]):
+            for endpoint in endpoint_slice["endpoints"]:
+                name = endpoint["name"]
+                ip = endpoint["ip"]
                 if endpoint["serves"] and name not in left_out and _is_ip(ip):
                     yield Pod(name or ip.replace(":", "-"), ip, number), endpoint["is_ending"]
 
 
 def _is_ip(text: str) -> bool:
-    """Return whether `text` is an address; older API servers also accept `010.0.0.1`."""
+    """Return whether `text` is a valid IP address; older API servers let `010.0.0.1` through."""
     try:
         ip_address(text)
     except ValueError:
@@ -173,5 +203,6 @@ def _is_ip(text: str) -> bool:
 
 
 def _watch_scopes(sources: Iterable[ServicePort]) -> set[WatchScope]:
+    """Return the (kind, namespace) pairs that must be watched to know these Services' pods."""
     namespaces = {source.namespace for source in sources}
     return {(kind, namespace) for namespace in namespaces for kind in (SERVICES, SLICES)}

@@ -11,7 +11,12 @@ T = TypeVar("T")
 
 
 class Relation(Generic[K, V]):
-    """A relation between keys and values that can be read from both sides."""
+    """A many-to-many relation between keys and values, indexed in both directions.
+
+    Attributes:
+        values: maps each key to its values.
+        keys: maps each value to the keys that have it.
+    """
 
     def __init__(self) -> None:
         self.values: dict[K, Collection[V]] = {}
@@ -19,8 +24,8 @@ class Relation(Generic[K, V]):
 
     def relate(self, key: K, values: Collection[V]) -> set[V]:
         """Replace the values of `key`, and return the union of its old and new values."""
-        before = self.values.pop(key, ())
-        for value in before:
+        old_values = self.values.pop(key, ())
+        for value in old_values:
             self.keys[value].discard(key)
             if not self.keys[value]:
                 del self.keys[value]
@@ -28,14 +33,17 @@ class Relation(Generic[K, V]):
             self.values[key] = values
         for value in values:
             self.keys.setdefault(value, set()).add(key)
-        return {*before, *values}
+        return {*old_values, *values}
 
     def keys_of(self, values: Iterable[V]) -> Iterator[K]:
         """Yield the keys that have one of `values`."""
         return (key for value in values for key in self.keys.get(value, ()))
 
 
-def updated(old: Mapping[K, T], wanted: Mapping[K, T | None]) -> Mapping[K, T]:
-    """Return `old` with `wanted` applied; None deletes a key, and equal values keep identity."""
-    changes = {key: each for key, each in wanted.items() if old.get(key) != each}
+def updated(old: Mapping[K, T], updates: Mapping[K, T | None]) -> Mapping[K, T]:
+    """Return a copy of `old` with `updates` applied, where None deletes a key.
+
+    A value that equals its update keeps its identity. If nothing changes, `old` itself is returned.
+    """
+    changes = {key: value for key, value in updates.items() if old.get(key) != value}
     return patched(old, changes) if changes else old

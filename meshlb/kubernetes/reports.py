@@ -1,10 +1,10 @@
-"""Tells Kubernetes what became of objects: their status, and Events about their faults.
+"""Reports the results of the translation to Kubernetes: each object's status, and warning Events.
 
 Writing twice does no harm, as the status is the same at all nodes and an Event is named after its
 content. So the nodes need no lock to choose the one that writes.
 
-Each write is repeated on its own, and each namespace has its own queue. So a policy that refuses
-one object, or a webhook that hangs for one namespace, holds up no other.
+Each write is retried separately, and each namespace has its own queue. So an admission policy that
+refuses one object, or a webhook that hangs for one namespace, holds up no other.
 """
 
 import hashlib
@@ -33,29 +33,33 @@ MESSAGE_BYTES_MAX: Final = 1_000
 """The longest message of an Event; newer parts of the API accept 1 KiB."""
 
 REPORT_EVERY_S: Final = 1.0
-"""How often the node looks for what is to be written."""
+"""How often the node checks which statuses and Events have to be written."""
 
 REPEAT_S_MAX: Final = 30.0
-"""The longest pause before a write is repeated; it doubles from `REPORT_EVERY_S`."""
+"""The longest backoff before a write is retried; it doubles from `REPORT_EVERY_S`."""
 
 REPEATS_MAX: Final = 10
-"""The most retries per round, as RBAC may refuse thousands. Each successful retry allows more."""
+"""The most retries in a round, as RBAC may refuse thousands of writes.
+
+Each retry that succeeds allows this many more in the next round.
+"""
 
 REQUESTS_MAX: Final = 8
 """How many writes are under way at once; further namespaces wait."""
 
 _OF_THE_SERVER: Final = (0, HTTPStatus.UNAUTHORIZED, HTTPStatus.TOO_MANY_REQUESTS)
-"""Statuses that concern the whole API server (0: no response), so they pause all writes."""
+"""HTTP statuses that concern the whole API server (0: no response), so they pause all writes."""
 
 log = structlog.get_logger()
 
 
 class Write(NamedTuple):
-    """Something to be written about an object: the Event of this name, or else its status.
+    """One write to the API server: an Event about an object, or that object's status.
 
     Attributes:
-        addresses: the status of an Ingress.
-        digest: a hash of any other kind's status, so that a new status resets the back-off.
+        event: the name of the Event to create; empty if the status is to be written.
+        addresses: for the status of an Ingress, the addresses of its load balancer.
+        digest: a hash of any other kind's status, so that a new status resets the backoff.
     """
 
     about: ObjectId
@@ -65,16 +69,17 @@ class Write(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        """The namespace in whose queue it waits."""
+        """The namespace in whose queue this write waits."""
         return self.about.name.namespace
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """The latest attempt of a write that is still due.
+    """The latest attempt of a write that still seems to be needed.
 
     Attributes:
-        fault: why it has failed; empty if the mirror only does not show its result yet.
+        fault: why it has failed; empty if it has succeeded, but the node's watch has not delivered
+            the result yet.
     """
 
     fault: str
@@ -83,10 +88,11 @@ class Attempt:
 
 
 class IngressReports:
-    """Writes to the API server.
+    """Writes the statuses of Ingress and Gateway API objects, and Events about their problems.
 
     Attributes:
-        in_force: the findings of the applied routes; a status must not report unapplied ones.
+        in_force: the translation results for the Gateway API objects whose routes are applied.
+            Statuses are made from these, because a status must not report unapplied routes.
     """
 
     def __init__(self, mirror: Mirror, settings: KubernetesSettings, node: str) -> None:
@@ -98,6 +104,7 @@ class IngressReports:
         self.in_force = GatewayFindings()
         self._statuses = StatusUpdates(mirror, settings)
         self._events: Mapping[Write, Object] = {}
+        """The Events that `_findings` calls for, each with its manifest."""
         self._sent: set[Write] = set()
         self._due: set[Write] = set()
         self._attempts: dict[Write, Attempt] = {}
@@ -106,54 +113,64 @@ class IngressReports:
         self._requests = trio.CapacityLimiter(REQUESTS_MAX)
         self._paused_until = 0.0
         self._recovered = 0
-        """The number of repeated writes that have succeeded in this round."""
+        """The number of failed writes whose retry has succeeded in this round."""
 
     @property
     def fault(self) -> str:
         """What cannot be written, and why; empty if nothing has failed."""
         return summarize(each.fault for each in self._attempts.values())
 
-    async def run(self, findings: Callable[[], IngressFindings | None]) -> None:
-        """Write whatever is missing or outdated, until cancelled.
+    async def run(self, get_findings: Callable[[], IngressFindings | None]) -> None:
+        """Write the statuses and Events that are missing or outdated, until cancelled.
 
         Args:
-            findings: returns what is to be reported; None while another node writes.
+            get_findings: returns the results to report; None while another node is the writer.
         """
         self._busy.clear()
         async with trio.open_nursery() as nursery:
             while True:
-                if (found := findings()) is not None:
+                if (findings := get_findings()) is not None:
                     await self._statuses.compare(self.in_force)
-                for namespace, writes in self._next_round(found).items():
+                for namespace, writes in self._next_round(findings).items():
                     self._busy.add(namespace)
                     nursery.start_soon(self._write_all, namespace, writes)
                 await trio.sleep(REPORT_EVERY_S)
 
     def _next_round(self, findings: IngressFindings | None) -> dict[str, list[Write]]:
-        """Return the writes of each namespace that is not busy; first attempts come first."""
+        """Return the writes to start now, by idle namespace; first attempts precede retries."""
         if findings is not None and findings is not self._findings:
-            self._findings, self._events = findings, dict(self._events_of(findings))
+            self._findings = findings
+            self._events = dict(self._events_of(findings))
             self._sent &= self._events.keys()
-        due = [] if findings is None else list(self._outdated(findings))
-        self._due = set(due)
+
+        needed = [] if findings is None else list(self._outdated(findings))
+        self._due = set(needed)
         attempts = self._attempts = {
-            each: attempt for each, attempt in self._attempts.items() if each in self._due
+            write: attempt for write, attempt in self._attempts.items() if write in self._due
         }
+
         now = trio.current_time()
-        idle = [w for w in due if w.namespace not in self._busy]
-        repeats = [each for each in idle if each in attempts and attempts[each].repeat_at <= now]
-        repeats.sort(key=lambda each: attempts[each].repeat_at)
-        del repeats[REPEATS_MAX * (1 + self._recovered) :]
+        startable = [write for write in needed if write.namespace not in self._busy]
+        retries = [
+            write for write in startable if write in attempts and attempts[write].repeat_at <= now
+        ]
+        retries.sort(key=lambda write: attempts[write].repeat_at)
+        del retries[REPEATS_MAX * (1 + self._recovered) :]
         self._recovered = 0
+
+        first_attempts = (write for write in startable if write not in attempts)
         queues: dict[str, list[Write]] = {}
-        for each in [*(each for each in idle if each not in attempts), *repeats]:
-            queues.setdefault(each.namespace, []).append(each)
+        for write in [*first_attempts, *retries]:
+            queues.setdefault(write.namespace, []).append(write)
         return queues
 
     def _outdated(self, findings: IngressFindings) -> Iterator[Write]:
-        statuses = (Write(about, digest=each) for about, each in self._statuses.outdated.items())
-        yield from sorted(statuses, key=lambda each: each.about.kind in ROUTE_KINDS)
-        yield from (each for each in self._events if each not in self._sent)
+        """Yield the needed writes: Gateway API statuses (routes last), Events, Ingress statuses."""
+        statuses = (
+            Write(object_id, digest=digest) for object_id, digest in self._statuses.outdated.items()
+        )
+        yield from sorted(statuses, key=lambda write: write.about.kind in ROUTE_KINDS)
+        yield from (write for write in self._events if write not in self._sent)
         addresses = self._addresses()
         for name in findings.objects if addresses else ():
             obj = self._mirror.get(INGRESSES, name)
@@ -161,66 +178,78 @@ class IngressReports:
                 yield Write(ObjectId(INGRESSES.name, name), addresses=tuple(addresses))
 
     async def _write_all(self, namespace: str, writes: Sequence[Write]) -> None:
-        for each in writes:
+        for write in writes:
             async with self._requests:
                 await trio.sleep_until(self._paused_until)
-                if each in self._due:
-                    await self._attempt(each)
+                if write in self._due:  # It may have become unnecessary while it waited.
+                    await self._attempt(write)
         self._busy.remove(namespace)
 
     async def _attempt(self, write: Write) -> None:
-        earlier = self._attempts.get(write)
+        """Send one write, and record its outcome and the time for its retry."""
+        previous = self._attempts.get(write)
         fault = ""
-        pause_s = REPORT_EVERY_S if earlier is None else min(2 * earlier.pause_s, REPEAT_S_MAX)
-        failure = f"cannot write {'an Event' if write.event else 'the status'} of the {write.about}"
+        backoff_s = REPORT_EVERY_S if previous is None else min(2 * previous.pause_s, REPEAT_S_MAX)
+        error_prefix = (
+            f"cannot write {'an Event' if write.event else 'the status'} of the {write.about}"
+        )
         with Contained("Kubernetes status") as sending:
             try:
                 await self._send(write)
             except ApiError as error:
                 if not _is_harmless(write, error):
-                    fault = f"{failure}: {error}"
+                    fault = f"{error_prefix}: {error}"
                 if error.retry_after_s or error.status in _OF_THE_SERVER:
                     until = trio.current_time() + (error.retry_after_s or REPORT_EVERY_S)
                     self._paused_until = max(self._paused_until, until)
         if sending.has_failed:
-            fault = f"{failure}: a bug in meshlb"
-        if fault and not any(each.fault for each in self._attempts.values()):
+            fault = f"{error_prefix}: a bug in meshlb"
+
+        # Log only the first of a series of failures.
+        if fault and not any(attempt.fault for attempt in self._attempts.values()):
             log.warning("cannot write the status or Events of Ingress objects", reason=fault)
         if not fault and write.event:
             self._sent.add(write)
-        if not fault and earlier is not None and earlier.fault:
+        if not fault and previous is not None and previous.fault:
             self._recovered += 1
-        self._attempts[write] = Attempt(fault, pause_s, trio.current_time() + pause_s)
+        self._attempts[write] = Attempt(fault, backoff_s, trio.current_time() + backoff_s)
 
     async def _send(self, write: Write) -> None:
-        api, (namespace, name) = self._mirror.api, write.about.name
+        api = self._mirror.api
+        namespace, name = write.about.name
         if write.event:
             await api.create(f"/api/v1/namespaces/{namespace}/events", self._events[write])
         elif write.about.kind != INGRESSES.name:
             await self._statuses.write(write.about)
         else:
-            listed = [{"ip" if as_ip(each) else "hostname": each} for each in write.addresses]
-            status = {"status": {"loadBalancer": {"ingress": listed}}}
+            entries = [
+                {"ip" if as_ip(address) else "hostname": address} for address in write.addresses
+            ]
+            status = {"status": {"loadBalancer": {"ingress": entries}}}
             await api.patch(f"{INGRESSES.path(namespace)}/{name}/status", status)
 
     def _addresses(self) -> list[str]:
-        """Return the addresses for the status; none if it is not to be written, or not yet."""
+        """Return the addresses for the status of Ingresses; empty if none are set or known."""
         settings = self._settings
         if settings.status_service is None:
-            return sorted({str(as_ip(each) or each.lower()) for each in settings.status_addresses})
+            return sorted(
+                {str(as_ip(address) or address.lower()) for address in settings.status_addresses}
+            )
         service = self._mirror.get(SERVICES, Name(*settings.status_service.split("/")))
         return [] if service is None else list(service["addresses"])
 
     def _events_of(self, findings: IngressFindings) -> Iterator[tuple[Write, Object]]:
+        """Yield the write and the manifest of an Event for each rejection or list of warnings."""
         now = timestamp()
-        for about, uid, reason, message in _faults_in(findings):
-            name = about.name
+        for object_id, uid, reason, message in _faults_in(findings):
+            name = object_id.name
             digest = hashlib.blake2b(f"{uid} {message}".encode(), digest_size=8).hexdigest()
-            own = Name(name.namespace, f"{name.name[:200].rstrip('.-')}.{digest}")
-            version = GATEWAY_KINDS.get(about.kind, INGRESSES).group.removeprefix("/apis/")
-            involved = {"apiVersion": version, "kind": about.kind, "uid": uid}
+            # The name follows from the content, so that all nodes choose the same one.
+            event_name = Name(name.namespace, f"{name.name[:200].rstrip('.-')}.{digest}")
+            api_version = GATEWAY_KINDS.get(object_id.kind, INGRESSES).group.removeprefix("/apis/")
+            involved = {"apiVersion": api_version, "kind": object_id.kind, "uid": uid}
             event = {
-                "metadata": own._asdict(),
+                "metadata": event_name._asdict(),
                 "involvedObject": {**involved, **name._asdict()},
                 "type": "Warning",
                 "reason": reason,
@@ -230,7 +259,7 @@ class IngressReports:
                 "lastTimestamp": now,
                 "count": 1,
             }
-            yield Write(about, own.name), event
+            yield Write(object_id, event_name.name), event
 
 
 def _faults_in(findings: IngressFindings) -> Iterator[tuple[ObjectId, str, str, str]]:
@@ -238,16 +267,21 @@ def _faults_in(findings: IngressFindings) -> Iterator[tuple[ObjectId, str, str, 
     for name, reason, message in _rows(findings.rejected, findings.notes):
         yield ObjectId(INGRESSES.name, name), findings.objects[name]["uid"], reason, message
     summary = GatewaySummary.of(findings.gateway)
-    for about, reason, message in _rows(summary.rejected, summary.notes):
-        yield about, summary.uids[about], reason, message
+    for object_id, reason, message in _rows(summary.rejected, summary.notes):
+        yield object_id, summary.uids[object_id], reason, message
 
 
 def _rows(rejected: Mapping[K, str], notes: Mapping[K, list[str]]) -> Iterator[tuple[K, str, str]]:
+    """Yield (object, the Event's `reason`, its message) for each rejection and list of notes."""
     yield from ((key, "Rejected", reason) for key, reason in rejected.items())
-    yield from ((key, "PartlyApplied", "; ".join(each)) for key, each in notes.items())
+    yield from ((key, "PartlyApplied", "; ".join(texts)) for key, texts in notes.items())
 
 
 def _is_harmless(write: Write, error: ApiError) -> bool:
-    """Return whether the object is going away or has a newer version, or the Event exists."""
+    """Return whether a write has failed for a reason that need not be reported.
+
+    That is so if the object or its namespace is being deleted, or after a 409 Conflict: the object
+    has a newer version, or the Event exists already.
+    """
     is_gone = error.status == HTTPStatus.NOT_FOUND or "NamespaceTerminating" in error.causes
     return is_gone or (error.status == HTTPStatus.CONFLICT and not write.addresses)

@@ -1,8 +1,8 @@
-"""The files from which a node gets a collection of objects while the API server is away.
+"""Saves a collection of Kubernetes objects on disk, for starting without the API server.
 
-One file, such as `services.json`, has all objects. `services.changes.json` has those that have
+The base file, such as `services.json`, has all objects. `services.changes.json` has those that have
 changed since, so that one change among thousands writes little. Each file is replaced atomically,
-and the changes apply only to the full file whose id they name.
+and the changes apply only to the base file whose id they name.
 """
 
 import json
@@ -22,10 +22,10 @@ FORMAT: Final = 1
 """The format of saved copies. A copy in another format is not used."""
 
 CHANGES_MAX: Final = 100
-"""The most objects in the file of changes; with more, all are written again."""
+"""The most objects in the file of changes; with more, the base file is written again."""
 
 CHANGES_SHARE_MAX: Final = 0.1
-"""The limit on changed objects as a share of all, as a small collection is rewritten quickly."""
+"""The same limit as a fraction of all objects, since a small collection is rewritten quickly."""
 
 _log = structlog.get_logger(__name__)
 
@@ -34,11 +34,16 @@ class SavedCopy:
     """The saved objects of one collection. Its methods block.
 
     Attributes:
-        has_changes: whether the latest save has left changes in the second file.
+        has_changes: whether the latest save has left a file of changes next to the base file.
     """
 
     def __init__(self, path: Path, api_url: str, *, is_secret: bool) -> None:
-        """Use the file `path`; if `is_secret`, no replaced or removed object stays on the disk."""
+        """Use `path` as the base file.
+
+        Args:
+            api_url: the API server's URL; a copy from another server is ignored.
+            is_secret: if true, no replaced or removed object stays on the disk.
+        """
         self._path = path
         self._changes_path = path.with_suffix(".changes.json")
         self._api_url = api_url
@@ -46,73 +51,93 @@ class SavedCopy:
         self.has_changes = False
         self._id = ""
         self._stamp: tuple[int, int] | None = None
+        """The inode and mtime of the base file when it was written; None before the first save."""
         self._whole: Mapping[Name, Object] = {}
         self._encoded: dict[Name, bytes] = {}
         """The JSON of each object in `_whole`."""
 
     def load(self) -> tuple[dict[Name, Object], float] | None:
-        """Return the objects, and when they were current; None if there is no usable copy."""
+        """Return (the objects, when they were last current); None if there is no usable copy."""
         # Read the changes first, so that a concurrent save cannot make the result older.
         changes = self._read(self._changes_path)
-        whole = self._read(self._path)
-        if whole is None:
+        base = self._read(self._path)
+        if base is None:
             return None
-        whole_id, objects, heard_at = whole
-        if changes is not None and whole_id and changes[0] == whole_id:
+        base_id, objects, synced_at = base
+        # `changes` is (the id of its base file, the changed objects, when they were current).
+        if changes is not None and base_id and changes[0] == base_id:
             return patched(objects, changes[1]), changes[2]
-        return objects, heard_at
+        return objects, synced_at
 
-    def save(self, objects: Mapping[Name, Object], heard_at: float, *, as_whole: bool) -> None:
-        """Save `objects`, which must not be modified afterwards; `as_whole` puts all in one file.
+    def save(self, objects: Mapping[Name, Object], synced_at: float, *, as_whole: bool) -> None:
+        """Save `objects`, which must not be modified afterwards.
+
+        Args:
+            synced_at: when the objects were last known to be current, by the wall clock.
+            as_whole: rewrite the base file, even if a file of changes would do.
 
         Raises:
             OSError, StoreError: a file cannot be written; the earlier copy stays.
         """
         changes = differing(self._whole, objects)
         if as_whole or not self._can_add(changes):
-            self._save_whole(objects, heard_at, changes)
+            self._save_whole(objects, synced_at, changes)
         else:
             encoded = [_encode(name, obj) for name, obj in changes.items()]
-            write_private(self._changes_path, self._content(self._id, heard_at, encoded))
+            write_private(self._changes_path, self._content(self._id, synced_at, encoded))
             self.has_changes = True
 
     def _can_add(self, changes: Mapping[Name, Object | None]) -> bool:
+        """Return whether it is enough to write the file of changes, and keep the base file."""
         if len(changes) > min(CHANGES_MAX, CHANGES_SHARE_MAX * len(self._whole)):
             return False
         if self._is_secret and not self._whole.keys().isdisjoint(changes):
-            return False
-        # The other process of an upgrade may have replaced the file.
+            return False  # The old version of a Secret would stay in the base file.
+        # During a hot upgrade, the other process may have replaced the base file.
         return self._stamp is not None and self._stamp == _stamp_of(self._path)
 
     def _save_whole(
-        self, objects: Mapping[Name, Object], heard_at: float, changes: Mapping[Name, Object | None]
+        self,
+        objects: Mapping[Name, Object],
+        synced_at: float,
+        changes: Mapping[Name, Object | None],
     ) -> None:
-        changed = {n: None if obj is None else _encode(n, obj) for n, obj in changes.items()}
-        encoded = patched(self._encoded, changed)
+        encoded_changes = {
+            name: None if obj is None else _encode(name, obj) for name, obj in changes.items()
+        }
+        encoded = patched(self._encoded, encoded_changes)
         new_id = secrets.token_hex(8)
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(self._path, self._content(new_id, heard_at, encoded.values()))
-        self._id, self._stamp = new_id, _stamp_of(self._path)
+        write_private(self._path, self._content(new_id, synced_at, encoded.values()))
+        self._id = new_id
+        self._stamp = _stamp_of(self._path)
         self._whole = objects
         self._encoded = encoded
         self.has_changes = False
         self._changes_path.unlink(missing_ok=True)
 
-    def _content(self, whole_id: str, heard_at: float, encoded: Iterable[bytes]) -> bytes:
-        head = {"format": FORMAT, "api": self._api_url, "id": whole_id, "heard_at": heard_at}
-        return b'%b, "objects": [%b]}' % (json.dumps(head)[:-1].encode(), b", ".join(encoded))
+    def _content(self, base_id: str, synced_at: float, encoded: Iterable[bytes]) -> bytes:
+        header = {"format": FORMAT, "api": self._api_url, "id": base_id, "heard_at": synced_at}
+        # The objects are already JSON, so they are spliced in, in place of the header's closing
+        # brace.
+        return b'%b, "objects": [%b]}' % (json.dumps(header)[:-1].encode(), b", ".join(encoded))
 
     def _read(self, path: Path) -> tuple[str, dict[Name, Object], float] | None:
-        """Return the id, the objects and the time in a file; releases up to 0.2.0 wrote no id."""
+        """Return (the base file's id, the objects, when they were current) from a file.
+
+        Return None if the file is missing, damaged, in another format or from another API server.
+        Releases up to 0.2.0 wrote no id, which gives "".
+        """
         try:
             saved = json.loads(path.read_bytes())
             if (saved["format"], saved["api"]) == (FORMAT, self._api_url):
-                objects = {Name(space, name): obj for space, name, obj in saved["objects"]}
+                objects = {Name(namespace, name): obj for namespace, name, obj in saved["objects"]}
                 return saved.get("id", ""), objects, float(saved["heard_at"])
         except OSError:
             pass
         except (ValueError, LookupError, TypeError):
-            # It is not moved aside, where a Secret would outlast its removal.
+            # The file is not renamed to keep it for inspection: a Secret in it would outlive its
+            # deletion.
             _log.warning("ignoring a damaged copy of Kubernetes objects", path=str(path))
         return None
 
@@ -124,7 +149,7 @@ def _encode(name: Name, obj: Object | None) -> bytes:
 def _stamp_of(path: Path) -> tuple[int, int] | None:
     """Return (inode, mtime), to detect that a file was replaced; None if it is missing."""
     try:
-        found = path.stat()
+        stat = path.stat()
     except FileNotFoundError:
         return None
-    return found.st_ino, found.st_mtime_ns
+    return stat.st_ino, stat.st_mtime_ns

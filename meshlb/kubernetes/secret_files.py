@@ -20,12 +20,16 @@ from meshlb.kubernetes.api import Object
 from meshlb.kubernetes.kinds import Name
 
 CERTIFICATE_BYTES_MAX: Final = 65_536
-"""The largest chain with its key, over ten times the usual size: other clients wait while a
-listener reads it. The hosts of a larger one get the default certificate."""
+"""The largest certificate chain with its key, over ten times the usual size.
+
+Other clients wait while a listener reads it. The hosts of a larger one get the default certificate.
+"""
 
 BACKEND_CA_BYTES_MAX: Final = 262_144
-"""The most CA certificates of a BackendTLSPolicy, enough for all public ones: other clients wait
-while a pool reads them. A policy with more is invalid."""
+"""The largest total size of a BackendTLSPolicy's CA certificates, enough for all public CAs.
+
+Other clients wait while a pool reads them. A policy with more is invalid.
+"""
 
 _CERTIFICATE: Final = ".pem"
 _USERS: Final = ".users"
@@ -40,20 +44,25 @@ class SecretFiles:
         """Use `folder`, which is created at the first write."""
         self._folder = folder
         self._written: dict[tuple[Name, str], tuple[Object, Path]] = {}
-        """The latest file of each kind for each Secret; thousands of objects may name one."""
+        """(Secret's name, file suffix) -> (its latest version, its file). This cache matters
+        because thousands of objects may name one Secret.
+        """
         self._backend_cas: dict[Name, tuple[tuple[str, ...], Path, str]] = {}
-        """The latest CAs of each BackendTLSPolicy, with their file and their fault."""
+        """For each BackendTLSPolicy: (its latest CAs in PEM, their file, why they are unusable)."""
         self._present: set[Path] | None = None
-        """All files in the folder, once `keep_only` has looked."""
+        """All files in the folder; None until `keep_only` has listed it for the first time."""
 
     def certificate(self, name: Name, secret: Object | None) -> Path:
-        """Return a file with the certificate chain and the key in a Secret, unchecked.
+        """Return a file with the certificate chain and the key in a Secret, not yet validated.
+
+        `secret` is None if the Secret does not exist.
 
         Raises:
-            ValueError: it lacks one of them; the message says which.
+            ValueError: the Secret is missing, too large, or lacks a key; the message says which.
             OSError: the file cannot be written.
         """
         keys = ("tls.crt", "tls.key")
+        # The values are in Base64, where four characters encode three bytes.
         size_bytes = sum(len((secret or {}).get(key) or "") for key in keys) * 3 // 4
         if size_bytes > CERTIFICATE_BYTES_MAX:
             raise ValueError(
@@ -63,10 +72,10 @@ class SecretFiles:
         return self._write(name, secret, keys, _CERTIFICATE)
 
     def users(self, name: Name, secret: Object | None, *, is_map: bool = False) -> Path:
-        """Return a file with the users in a Secret; raises the same as `certificate`.
+        """Return an htpasswd file with the users in a Secret; it raises as `certificate` does.
 
         Args:
-            is_map: each key is a user; otherwise all users are in the key `auth`.
+            is_map: each key of the Secret is a user; otherwise all users are in the key `auth`.
         """
         if is_map and secret is not None:
             secret = {"auth": _as_lines(name, secret.get("users", {}))}
@@ -74,13 +83,17 @@ class SecretFiles:
         try:
             read_users(path)
         except ValueError as error:
+            # The Secret's author does not know the node's file, so name the Secret instead.
             raise ValueError(
                 str(error).replace(str(path), f"`auth` of the Secret {name}")
             ) from None
         return path
 
     def authorities(self, name: Name, secret: Object | None) -> dict[str, str]:
-        """Return `client_ca` and `client_crl` for a Secret; raises the same as `certificate`."""
+        """Return the options `client_ca` and, if the Secret has a CRL, `client_crl`, as file paths.
+
+        It raises as `certificate` does.
+        """
         from meshlb.config.certificates.loading import Authorities
 
         ca = self._write(name, secret, ("ca.crt",), _AUTHORITIES)
@@ -88,6 +101,7 @@ class SecretFiles:
         if secret and secret.get("ca.crl"):
             crl = self._write(name, secret, ("ca.crl",), _REVOKED)
         try:
+            # Load the files once, only to validate them.
             Authorities(ca, revoked=crl).load(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         except ValueError as error:
             fault = str(error).replace(str(ca), f"`ca.crt` of the Secret {name}")
@@ -96,69 +110,78 @@ class SecretFiles:
             raise ValueError(fault) from None
         return {"client_ca": str(ca), **({} if crl is None else {"client_crl": str(crl)})}
 
-    def backend_authorities(self, policy: Name, texts: tuple[str, ...]) -> Path:
-        """Return a file with the CAs in a policy's ConfigMaps; raises the same as `certificate`."""
+    def backend_authorities(self, policy: Name, pem_texts: tuple[str, ...]) -> Path:
+        """Return a file with `pem_texts`, the CAs in the ConfigMaps of a BackendTLSPolicy.
+
+        It raises as `certificate` does.
+        """
         from meshlb.config.certificates.loading import Authorities
 
-        if (size_bytes := sum(map(len, texts))) > BACKEND_CA_BYTES_MAX:
+        if (size_bytes := sum(map(len, pem_texts))) > BACKEND_CA_BYTES_MAX:
             raise ValueError(
                 f"expected at most {BACKEND_CA_BYTES_MAX >> 10} KiB of CA certificates, but found"
                 f" {size_bytes >> 10} KiB; keep only the CAs of the pods"
             )
-        known, path, fault = self._backend_cas.get(policy, (None, Path(), ""))
-        if known != texts:
-            content = {"ca.crt": base64.b64encode("\n".join(texts).encode())}
+        cached_texts, path, fault = self._backend_cas.get(policy, (None, Path(), ""))
+        if cached_texts != pem_texts:
+            # `_write` expects the form of a Secret.
+            content = {"ca.crt": base64.b64encode("\n".join(pem_texts).encode())}
             path = self._write(policy, content, ("ca.crt",), _AUTHORITIES)
             fault = ""
             try:
                 Authorities(path).load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
             except ValueError as error:
                 fault = str(error).replace(str(path), "`ca.crt` of caCertificateRefs")
-            self._backend_cas[policy] = texts, path, fault
+            self._backend_cas[policy] = pem_texts, path, fault
         if fault:
             raise ValueError(fault)
         return path
 
     def keep_only(self, used: Collection[Path]) -> None:
-        """Remove the files of Secrets that have changed, or are no longer used."""
-        self._written = {key: each for key, each in self._written.items() if each[1] in used}
-        self._backend_cas = {n: each for n, each in self._backend_cas.items() if each[1] in used}
+        """Remove all files but those in `used`, such as those of changed or deleted Secrets."""
+        # In both caches, `entry[1]` is the file.
+        self._written = {key: entry for key, entry in self._written.items() if entry[1] in used}
+        self._backend_cas = {
+            policy: entry for policy, entry in self._backend_cas.items() if entry[1] in used
+        }
         if self._present is None:
             self._present = {
-                p
-                for end in (_CERTIFICATE, _USERS, _AUTHORITIES, _REVOKED)
-                for p in self._folder.glob(f"*{end}")
+                file
+                for suffix in (_CERTIFICATE, _USERS, _AUTHORITIES, _REVOKED)
+                for file in self._folder.glob(f"*{suffix}")
             }
         for path in self._present.difference(used):
             with suppress(OSError):
                 path.unlink(missing_ok=True)
                 self._present.remove(path)
 
-    def _write(self, name: Name, secret: Object | None, keys: tuple[str, ...], ending: str) -> Path:
+    def _write(self, name: Name, secret: Object | None, keys: tuple[str, ...], suffix: str) -> Path:
+        """Write the decoded values of a Secret's `keys` to one file, and return its path."""
         if secret is None:
             raise ValueError(f"there is no Secret {name}")
         if missing := [key for key in keys if not secret.get(key)]:
             raise ValueError(f"the Secret {name} has no `{missing[0]}`")
-        known = self._written.get((name, ending))
-        if known is not None and known[0] is secret:
-            return known[1]
+        cached = self._written.get((name, suffix))
+        if cached is not None and cached[0] is secret:
+            return cached[1]
         content = b"\n".join(base64.b64decode(secret[key]) for key in keys)
         digest = hashlib.blake2b(content, digest_size=8).hexdigest()
-        path = self._folder / f"{name.namespace}_{shortened(name.name)}_{digest}{ending}"
+        path = self._folder / f"{name.namespace}_{shortened(name.name)}_{digest}{suffix}"
         self._store(path, content)
-        self._written[name, ending] = secret, path
+        self._written[name, suffix] = secret, path
         if self._present is not None:
             self._present.add(path)
         return path
 
     def _store(self, path: Path, content: bytes) -> None:
+        """Write `content` to a private file, unless the file has that content already."""
         with suppress(OSError):
             if path.read_bytes() == content:
                 return
         if not self._folder.is_dir():
             self._folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._folder.mkdir(mode=0o700, exist_ok=True)
-        # No flush is needed: after a crash the file is compared, and written again.
+        # No fsync is needed: after a crash the file is compared, and written again.
         with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:
             file.write(content)
 
@@ -166,9 +189,9 @@ class SecretFiles:
 def _as_lines(name: Name, users: Mapping[str, str]) -> bytes:
     """Return the users of a Secret as htpasswd writes them, in Base64."""
     if not (users and all(users.values())):
-        found = next((f"`{user}`" for user, hashed in users.items() if not hashed), "each one")
+        culprit = next((f"`{user}`" for user, hashed in users.items() if not hashed), "each one")
         raise ValueError(
-            f"expected the hash of a password in each key of the Secret {name}, but {found} has"
+            f"expected the hash of a password in each key of the Secret {name}, but {culprit} has"
             " something else; make the hashes with `htpasswd -B`"
         )
     lines = (

@@ -1,4 +1,8 @@
-"""Adds the sites, pools and Gateway listeners from Kubernetes to the settings of a node's file."""
+"""Adds the sites, pools and Gateway listeners from Kubernetes to a node's own configuration.
+
+`IngressRoutes` is the result of translating all objects. A site is the routes and certificates of
+one host, and "the file" is the node's configuration file.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
@@ -33,6 +37,8 @@ class GatewayPort(NamedTuple):
     """A port at which the nodes listen for a Gateway that has its own address.
 
     Attributes:
+        scope: names the set of sites that is served at this port.
+        number: the port that the nodes bind.
         public: the port of the Gateway's Service that leads to it.
     """
 
@@ -43,71 +49,83 @@ class GatewayPort(NamedTuple):
 
 
 def _listeners_at(
-    port: GatewayPort, of_file: Sequence[ListenerSettings], config: ControllerConfig
+    port: GatewayPort, file_listeners: Sequence[ListenerSettings], config: ControllerConfig
 ) -> list[ListenerSettings]:
-    """Return a listener for each IP address at which the file serves Ingress objects.
+    """Return a listener at a Gateway's `port` for each IP address of the file's Ingress listeners.
 
     Each copies the access rules, limits and logs of the file's listener, but not its routes, pools
     or certificates, which the author of a Gateway must not get.
     """
     config = replace(config, values={**config.values, "hsts": "false"})
-    made: dict[str, ListenerSettings] = {}
-    for model in sorted(of_file, key=lambda each: (each.tls is not None) != port.has_tls):
-        bind = Address(model.bind.host, port.number)
-        if model.ingress and not any(bind.meets(each.bind) for each in made.values()):
-            given = model.tls or TlsSettings()
-            tls = given.model_copy(update=_WITHOUT_CERTIFICATES)
-            # The file has no plain listener here, so one would bypass the check of certificates.
-            is_closed = not port.has_tls and any(each.client_ca for each in (tls, *tls.hosts))
-            listener = model.model_copy(
+    listeners_by_ip: dict[str, ListenerSettings] = {}
+    # Prefer a template that has TLS if the port has, and none if the port has none.
+    templates = sorted(file_listeners, key=lambda other: (other.tls is not None) != port.has_tls)
+    for template in templates:
+        bind = Address(template.bind.host, port.number)
+        if template.ingress and not any(
+            bind.meets(other.bind) for other in listeners_by_ip.values()
+        ):
+            template_tls = template.tls or TlsSettings()
+            tls = template_tls.model_copy(update=_WITHOUT_CERTIFICATES)
+            # If the template requires client certificates, a plain HTTP copy would bypass that
+            # check, so it refuses all requests.
+            refuses_all = not port.has_tls and any(check.client_ca for check in (tls, *tls.hosts))
+            listener = template.model_copy(
                 update={
-                    "name": f"{model.name}{SCOPE_MARK}{port.scope}",
+                    "name": f"{template.name}{SCOPE_MARK}{port.scope}",
                     "bind": bind,
                     "tls": tls if port.has_tls else None,
                     "http2": True,
                     "first_route_wins": True,
                     "pool": None,
                     "split": None,
-                    "routes": (RouteSettings.model_construct(refuse=403),) if is_closed else (),
+                    "routes": (RouteSettings.model_construct(refuse=403),) if refuses_all else (),
                     "sni": (),
                 }
             )
             headers = headers_of(listener, config, public_port=port.public)
-            made[bind.host] = listener.model_copy(update={"headers": headers})
-    return list(made.values())
+            listeners_by_ip[bind.host] = listener.model_copy(update={"headers": headers})
+    return list(listeners_by_ip.values())
 
 
 class ServingListeners:
-    """Makes the file's listeners serve as those of ingress-nginx do, and adds those of Gateways."""
+    """Adapts the file's listeners to behave like ingress-nginx, and adds those of Gateways."""
 
     def __init__(self, config: ControllerConfig) -> None:
-        """Use the header fields that `config` asks for."""
+        """Use the header fields that `config`, the controller's ConfigMap, asks for."""
         self._config = config
         self._given: tuple[ListenerSettings, ...] = ()
         self._made: tuple[ListenerSettings, ...] = ()
         self._closed: set[str] = set()
+        """The hosts that `sites_for` has last made answer 503, so that each is logged once."""
         self._of_ports: dict[GatewayPort, list[ListenerSettings]] = {}
 
     def of(
         self, settings: Settings, gateways: Mapping[Name, Gateway]
     ) -> tuple[ListenerSettings, ...]:
-        """Return the listeners. Unchanged ones keep their identity, which avoids a full reload."""
+        """Return all listeners. Unchanged ones keep their identity, which avoids a full reload."""
         if settings.listeners is not self._given:
             self._given = settings.listeners
             self._of_ports = {}
             self._made = tuple(
-                self._serving(each) if each.ingress else each for each in self._given
+                self._serving(listener) if listener.ingress else listener
+                for listener in self._given
             )
+
+        # Listeners in the scope "" are served by the file's listeners, and need no port.
         ports = dict.fromkeys(
-            GatewayPort(each.scope, number, each.port, each.has_tls)
+            GatewayPort(listener.scope, node_port, listener.port, listener.has_tls)
             for gateway in gateways.values()
-            for each in gateway.listeners
-            if each.scope and (number := gateway.ports.get(each.port))
+            for listener in gateway.listeners
+            if listener.scope and (node_port := gateway.ports.get(listener.port))
         )
         self._of_ports = {
-            p: self._of_ports.get(p) or _listeners_at(p, self._given, self._config) for p in ports
+            port: self._of_ports.get(port) or _listeners_at(port, self._given, self._config)
+            for port in ports
         }
-        return self._made + tuple(each for made in self._of_ports.values() for each in made)
+        return self._made + tuple(
+            listener for listeners in self._of_ports.values() for listener in listeners
+        )
 
     def _serving(self, listener: ListenerSettings) -> ListenerSettings:
         headers = headers_of(listener, self._config)
@@ -120,12 +138,13 @@ class ServingListeners:
         certificates, and using the listener's would bypass the site's.
         """
         closed: dict[str, Site] = {}
-        for tls in (each.tls for each in settings.listeners if each.ingress):
+        for tls in (listener.tls for listener in settings.listeners if listener.ingress):
             if tls is None or tls.client_ca is None:
                 continue
             checks = ChecksByHost(tls, sites.in_scope(""))
             for host, check in checks.of_sites.items():
-                # A pattern also covers names that `tls.hosts` does not list.
+                # The site's CA takes effect unless the listener's `tls.hosts` lists the host. A
+                # wildcard also covers names that are not listed there.
                 if "*" in host or checks.find(host.encode()) is check:
                     refusal = RouteSettings.model_construct(host=host or None, refuse=503)
                     closed[host] = replace(sites.hosts[host], secure=(refusal,), client_check=None)
@@ -140,52 +159,54 @@ class ServingListeners:
 
 
 def _closed(key: str, site: Site) -> Site:
-    """Return a site with the certificates of `site` that answers 503."""
+    """Return a site that has the certificates of `site`, and answers all requests with 503."""
     host = split_key(key)[1]
     routes = (RouteSettings.model_construct(host=host if host.strip("*") else None, refuse=503),)
     closed = Site(
         routes, routes, site.certificates, site.named_certificates, is_excluded=site.is_excluded
     )
+    # Keep the identity of a site that answers 503 already, so that it does not count as changed.
     return site if site == closed else closed
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class IngressRoutes:
-    """The translation of all objects."""
+    """The sites, pools and Gateways that result from translating all Kubernetes objects."""
 
     listeners: ServingListeners
     sites: Sites = NO_SITES
     pools: Mapping[PoolName, PoolSettings] = field(default_factory=dict)
     gateways: Mapping[Name, Gateway] = field(default_factory=dict)
 
-    def changed_since(self, good: "IngressRoutes") -> set[str]:
-        """Return the keys of the sites that differ from those in `good`, or whose pools do."""
-        pools = differing(good.pools, self.pools).keys()
+    def changed_since(self, last_good: "IngressRoutes") -> set[str]:
+        """Return the keys of the sites that differ from those in `last_good`, or whose pools do."""
+        changed_pools = differing(last_good.pools, self.pools).keys()
         return {
             key
             for key, site in self.sites.hosts.items()
-            if site is not good.sites.hosts.get(key) or not pools.isdisjoint(site.pools)
+            if site is not last_good.sites.hosts.get(key)
+            or not changed_pools.isdisjoint(site.pools)
         }
 
     def holding_back(
-        self, keys: Collection[str], good: "IngressRoutes", restricted: Collection[str]
+        self, keys: Collection[str], last_good: "IngressRoutes", restricted: Collection[str]
     ) -> "IngressRoutes":
-        """Return these routes, but with the sites `keys` as they were in `good`.
+        """Return these routes, but with the sites `keys` as they were in `last_good`.
 
-        A site answers 503 instead if it is `restricted`, as it may have got a stricter access rule,
-        or if it is new, as a wildcard would otherwise get its requests.
+        A site answers 503 instead if it is in `restricted`, which has the sites that may have got a
+        stricter access rule, or if it is new, as a wildcard would otherwise get its requests.
         """
         if not keys:
             return self
         hosts = {key: site for key, site in self.sites.hosts.items() if key not in keys}
-        used = {name for site in hosts.values() for name in site.pools}
-        pools = {name: pool for name, pool in self.pools.items() if name in used}
+        used_pools = {name for site in hosts.values() for name in site.pools}
+        pools = {name: pool for name, pool in self.pools.items() if name in used_pools}
         for key in keys:
-            site = good.sites.hosts.get(key)
+            site = last_good.sites.hosts.get(key)
             if site is None or key in restricted:
                 site = _closed(key, site or self.sites.hosts.get(key, Site()))
             hosts[key] = site
-            pools |= {name: good.pools[name] for name in site.pools if name not in pools}
+            pools |= {name: last_good.pools[name] for name in site.pools if name not in pools}
         sites = replace(self.sites, hosts=hosts, pools=frozenset(pools))
         return replace(self, sites=sites, pools=pools)
 
@@ -193,10 +214,12 @@ class IngressRoutes:
         """Return `settings` plus these sites and pools; the file's pool wins if names collide."""
         if not any(each.ingress for each in settings.listeners):
             return settings
+        # The first unpacking puts the file's pools first in the order; the last lets them win.
         pools = MappingProxyType({**settings.pools, **self.pools, **settings.pools})
-        serving = settings.model_copy(
+        with_listeners = settings.model_copy(
             update={"listeners": self.listeners.of(settings, self.gateways)}
         )
-        # Copy: the identical `Sites` object would turn a Gateway's change into a full reload.
+        # A change of a Gateway may affect no site or listener. If `Sites` were still the identical
+        # object, that would cause a full reload, so copy it.
         sites = replace(self.sites) if self.gateways else self.sites
-        return serving.with_sites(self.listeners.sites_for(settings, sites), pools)
+        return with_listeners.with_sites(self.listeners.sites_for(settings, sites), pools)

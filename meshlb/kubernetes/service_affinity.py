@@ -1,8 +1,9 @@
-"""Finds the sticky-session settings that an Ingress passes on to other hosts of its Service.
+"""Finds the sticky-session settings that Ingresses of other hosts inherit through a Service.
 
-As in ingress-nginx, a cookie for the domain `example.com` is honored at all hosts of that domain,
-and `upstream-hash-by` by all newer objects with the same Service and port. `meshlb.io/shared-key`
-applies to objects of any age. `translation.shared_affinity` applies the result.
+As in ingress-nginx, an affinity cookie for the domain `example.com` is honoured at all hosts of
+that domain, and `upstream-hash-by` by all newer Ingresses with the same Service and port.
+`meshlb.io/shared-key` applies to Ingresses of any age. `translation.shared_affinity` applies the
+result.
 """
 
 from dataclasses import replace
@@ -26,65 +27,79 @@ _Creation = tuple[str, Name]  # The timestamp of an Ingress, and its name to bre
 
 
 class _Affinity(NamedTuple):
+    """The sticky-session pool options of one Ingress. Tuples sort by age, the oldest first."""
+
     created: _Creation
     options: Options
 
     def applies_to(self, host: str, created: _Creation) -> bool:
+        """Return whether an Ingress for `host`, created at `created`, inherits these options."""
         rule = self.options["sticky"][0]
         if rule["by"] != "cookie":
+            # This is `upstream-hash-by`, or with "shared" `meshlb.io/shared-key`.
             return self.created < created or "shared" in rule
         return "domain" in rule and f".{host}".endswith(f".{rule['domain'].lower()}")
 
 
 class ServiceAffinities:
-    """For each Service and port, the sticky settings of the oldest Ingress that passes any on."""
+    """For each port of a Service, the sticky settings of the oldest Ingress that shares any."""
 
     def __init__(self) -> None:
         """Begin without objects."""
         self._ports_of: dict[Name, set[_ServicePort]] = {}
         self._candidates: dict[_ServicePort, dict[Name, _Affinity]] = {}
+        """For each port, the Ingresses that share their affinity, and the settings of each."""
         self._oldest: dict[_ServicePort, _Affinity] = {}
         self._touched: set[_ServicePort] = set()
+        """The ports whose candidates have changed since the last `update`."""
 
     def read(self, name: Name, obj: Object | None) -> None:
-        """Read an object that has changed, for the next `update`; None if it was deleted."""
-        new: dict[_ServicePort, _Affinity] = {}
+        """Record a changed Ingress for the next `update`; `obj` is None if it was deleted."""
+        new_affinities: dict[_ServicePort, _Affinity] = {}
         if obj is not None and (options := _affinity_of(obj)):
-            ports = ((Name(name.namespace, s), p) for s, p in services_in(obj["spec"]))
-            new = dict.fromkeys(ports, _Affinity((obj["created"], name), options))
+            ports = (
+                (Name(name.namespace, service), service_port)
+                for service, service_port in services_in(obj["spec"])
+            )
+            new_affinities = dict.fromkeys(ports, _Affinity((obj["created"], name), options))
         for port in self._ports_of.pop(name, ()):
             del self._candidates[port][name]
             self._touched.add(port)
-        for port, affinity in new.items():
+        for port, affinity in new_affinities.items():
             self._ports_of.setdefault(name, set()).add(port)
             self._candidates.setdefault(port, {})[name] = affinity
             self._touched.add(port)
 
     def update(self) -> set[Name]:
-        """Apply the objects that were read, and return the Services whose affinity has changed."""
-        touched = self._touched
+        """Apply the recorded changes, and return the Services whose affinity has changed."""
+        dirty_ports = self._touched
         self._touched = set()
-        before = {port: self._oldest.pop(port, None) for port in touched}
-        for port in touched:
+        previous = {port: self._oldest.pop(port, None) for port in dirty_ports}
+        for port in dirty_ports:
             if self._candidates[port]:
                 self._oldest[port] = min(self._candidates[port].values())
             else:
                 del self._candidates[port]
-        return {port[0] for port in touched if self._oldest.get(port) != before[port]}
+        # `port[0]` is the name of the port's Service.
+        return {port[0] for port in dirty_ports if self._oldest.get(port) != previous[port]}
 
     def added_to(self, host: str, ingress: HostIngress, created: str) -> HostIngress:
-        """Return `ingress` with the affinity that its Services have at `host`."""
-        found: dict[tuple[str, str], Options] = {}
+        """Return `ingress` with the affinity that it inherits at `host` through its Services."""
+        inherited: dict[tuple[str, str], Options] = {}
         for name, port in set(services_in(ingress.spec)) if self._oldest else ():
             service = Name(ingress.name.namespace, name)
-            ports = spellings_of(ingress.services.get(name, {}), port)
-            for each in sorted(filter(None, (self._oldest.get((service, p)) for p in ports))):
-                if each.applies_to(host, (created, ingress.name)):
-                    found.setdefault((name, port), each.options)
-        return replace(ingress, affinity=found) if found else ingress
+            # Another Ingress may name the same port by its number, its name or its `targetPort`.
+            spellings = spellings_of(ingress.services.get(name, {}), port)
+            for affinity in sorted(
+                filter(None, (self._oldest.get((service, spelling)) for spelling in spellings))
+            ):
+                if affinity.applies_to(host, (created, ingress.name)):
+                    inherited.setdefault((name, port), affinity.options)
+        return replace(ingress, affinity=inherited) if inherited else ingress
 
 
 def _affinity_of(obj: Object) -> Options:
+    """Return the sticky pool options that an Ingress shares with others; empty if it has none."""
     raw = obj["annotations"]
     if len(raw) > ANNOTATIONS_MAX or raw.keys().isdisjoint(_SHARING_ANNOTATIONS):
         return {}

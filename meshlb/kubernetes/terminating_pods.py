@@ -1,7 +1,7 @@
-"""Which sessions a pod gets while it is ready, and while it terminates.
+"""Decides which pods are backends and get new sessions, from their conditions in EndpointSlices.
 
 - A pod that is ready gets new sessions at once, as Kubernetes has probed it.
-- A pod that is terminating keeps its sessions for as long as it serves, and gets no new ones.
+- A terminating pod keeps its sessions for as long as it is `serving`, and gets no new ones.
 - If all pods are terminating, they get new sessions too.
 - Any other pod is not a backend.
 """
@@ -21,19 +21,20 @@ def is_terminating(conditions: Mapping[str, Any]) -> bool:
 def serves(conditions: Mapping[str, Any]) -> bool:
     """Return whether the pod of an endpoint with these conditions is a backend."""
     is_ready = conditions.get("ready") is not False
-    # With `publishNotReadyAddresses` a pod is ready, whether it serves or not.
+    # With `publishNotReadyAddresses`, Kubernetes reports a pod as ready even if it is not serving.
     is_serving = bool(conditions.get("serving", is_ready))
     return is_serving or (is_ready and not is_terminating(conditions))
 
 
 def as_backends(staying: Iterable[Pod], terminating: Iterable[Pod]) -> list[Pod]:
-    """Return one pod for each backend, those that get new sessions first.
+    """Return one pod for each backend, with the draining ones last.
 
-    A pod that is moving between two slices may be given twice, even as staying and as terminating.
+    Terminating pods drain, unless there are no others. A pod that is moving between two
+    EndpointSlices may be passed twice, even in both arguments; its first entry wins.
     """
-    first = sorted(staying)
-    last = [pod._replace(is_draining=bool(first)) for pod in sorted(terminating)]
+    active = sorted(staying)
+    leaving = [pod._replace(is_draining=bool(active)) for pod in sorted(terminating)]
     by_name: dict[BackendName, Pod] = {}
-    for pod in first + last:
+    for pod in active + leaving:
         by_name.setdefault(pod.backend_name, pod)
     return list(by_name.values())

@@ -1,6 +1,6 @@
-"""A fair work queue for the translator: namespaces take turns, one step each.
+"""A fair work queue for the Ingress translator: round-robin over namespaces, one step each.
 
-So a change in one namespace does not wait for thousands of changes in another.
+Thus a change in one namespace does not wait for thousands of changes in another.
 """
 
 from collections.abc import Callable, Hashable
@@ -9,16 +9,17 @@ from typing import Any, TypeVar
 T = TypeVar("T", bound=Hashable)
 
 Step = Callable[[Any], float]
-"""Does some work on one subject, and returns about how many routes that has cost."""
+"""A function that works on one subject, such as a host, and returns its rough cost in routes."""
 
 
 class Turns:
-    """The steps that are due, by the namespace that has caused them."""
+    """Queued calls `step(subject)`, grouped by the namespace whose change has caused them."""
 
     def __init__(self, *steps: Step) -> None:
-        """Take the kinds of steps by priority: a namespace runs the earliest kind it has queued."""
+        """Take all step functions, highest priority first; priorities apply within a namespace."""
         self._steps = steps
         self._due: dict[str, dict[Step, dict[Hashable, None]]] = {}
+        """Namespace -> step function -> its subjects. The first namespace is served next."""
 
     def __bool__(self) -> bool:
         return bool(self._due)
@@ -28,18 +29,20 @@ class Turns:
         self._due.setdefault(namespace, {}).setdefault(step, {})[subject] = None
 
     def take(self) -> float:
-        """Do the next step, and return its cost; if it raises, it stays due."""
-        namespace, due = next(iter(self._due.items()))
-        step = next(each for each in self._steps if each in due)
-        subject, _ = due[step].popitem()
+        """Run the next step, and return its cost; if it raises, it stays queued."""
+        namespace, queue = next(iter(self._due.items()))
+        step = next(candidate for candidate in self._steps if candidate in queue)
+        subject, _ = queue[step].popitem()
         try:
             cost = step(subject)
         except Exception:
-            due[step][subject] = None
+            queue[step][subject] = None
             raise
-        if not due[step]:
-            del due[step]
+        if not queue[step]:
+            del queue[step]
+
+        # Move the namespace to the end of the round-robin order.
         del self._due[namespace]
-        if due:
-            self._due[namespace] = due
+        if queue:
+            self._due[namespace] = queue
         return cost
