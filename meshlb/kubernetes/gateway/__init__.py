@@ -1,7 +1,11 @@
-"""The Gateway API: what its objects mean. `ingresses` decides when they are translated.
+"""Translates the objects of the Kubernetes Gateway API into meshlb's routes and pools.
+
+The module `ingresses` decides when an object is translated. Results flow through the modules like
+this, and end in sites, each of which has the routing tables and certificates of one host:
 
     listeners ─▶ attachment ─┐
     rules, backends ─▶ routes ─┴─▶ sites
 
-`objects` has the types that these share. The specification is in the comments of the API's types.
+`objects` has the types that these modules share. The Gateway API is specified in the comments of
+its own type definitions.
 """

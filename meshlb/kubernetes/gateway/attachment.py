@@ -1,7 +1,11 @@
 """Attaches a route to the listeners of Gateways, and finds the hosts at which it is served.
 
 A route for `a.example.com` at a listener for `*.example.com` is served at `a.example.com`. The
-API's `*.` covers any number of labels, which meshlb writes as `**.`.
+Gateway API's `*.` covers any number of labels, which meshlb writes as `**.`. Here a `hostname` has
+the API's spelling, and a `host` has meshlb's.
+
+A site holds the routing tables of one host. Sites are grouped into scopes: listeners that share a
+scope serve the same sites. The key of a site consists of its scope and its host.
 """
 
 import re
@@ -29,13 +33,15 @@ _is_hostname: Final = re.compile(r"(?=.{1,253}$)(?:\*\.)?[a-z0-9-]+(?:\.[a-z0-9-
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A route with its parents.
+    """An HTTPRoute or a GRPCRoute, with its parent Gateways and the sites at which it is served.
 
     Attributes:
         manifest: the route's Kubernetes object, trimmed to the fields that meshlb reads.
-        sites: maps a site to {has TLS: port}, such as `{"a.example": {False: 80, True: 443}}`.
-        matches_count: its cost against the limit of each host; see `_cost_of_match`.
-        paths_count: its cost against the path limit of its namespace.
+        sites: maps the key of each site to the ports of its listeners, keyed by whether they have
+            TLS. An example is `{"a.example": {False: 80, True: 443}}`.
+        matches_count: how much it counts towards the limit on matches at each host; see
+            `_cost_of_match`.
+        paths_count: how much it counts towards the limit on paths in its namespace.
     """
 
     manifest: Object
@@ -53,57 +59,77 @@ FILTER_CHARACTERS_PER_MATCH: Final = 1_024
 
 
 def _cost_of_rule(rule: Object) -> int:
-    of_filters = len(str(rule.get("filters"))) // FILTER_CHARACTERS_PER_MATCH
-    return sum(_cost_of_match(each) + of_filters for each in rule.get("matches") or [{}])
+    filters_cost = len(str(rule.get("filters"))) // FILTER_CHARACTERS_PER_MATCH
+    # A rule without `matches` has one implicit match, for all requests.
+    return sum(_cost_of_match(match) + filters_cost for match in rule.get("matches") or [{}])
 
 
 def _cost_of_match(match: Object) -> int:
     """Return a match's cost against the limits: 1, plus the cost of its regular expressions."""
-    compiled = [each for key in ("headers", "queryParams") for each in match.get(key) or ()]
-    for place in (match.get("path"), match.get("method")):
-        if isinstance(place, dict) and (
-            place.get("type") == "RegularExpression"
-            or "*" in str(place.get("value"))
-            or (place.get("method") and not place.get("service"))
+    # Conditions on headers and query parameters are all translated into regular expressions.
+    regex_conditions = [
+        condition for key in ("headers", "queryParams") for condition in match.get(key) or ()
+    ]
+    # A path with a literal `*`, or a gRPC method without a service, may need an expression too.
+    for condition in (match.get("path"), match.get("method")):
+        if isinstance(condition, dict) and (
+            condition.get("type") == "RegularExpression"
+            or "*" in str(condition.get("value"))
+            or (condition.get("method") and not condition.get("service"))
         ):
-            compiled.append(place)
-    keys = "value", "service", "method"
-    texts = (str(each.get(key)) for each in compiled if isinstance(each, dict) for key in keys)
-    return 1 + len(compiled) + sum(len(text) // CHARACTERS_PER_MATCH for text in texts)
+            regex_conditions.append(condition)
+
+    text_keys = "value", "service", "method"
+    texts = (
+        str(condition.get(key))
+        for condition in regex_conditions
+        if isinstance(condition, dict)
+        for key in text_keys
+    )
+    return 1 + len(regex_conditions) + sum(len(text) // CHARACTERS_PER_MATCH for text in texts)
 
 
 class Scope(NamedTuple):
-    """The listeners of a Gateway that share a set of sites, keyed by (has TLS, host)."""
+    """The listeners of a Gateway that serve the same set of sites.
+
+    `listeners` is keyed by (whether the listener has TLS, its host).
+    """
 
     gateway: Name
     listeners: dict[tuple[bool, str], GatewayListener]
 
     def add(self, listener: GatewayListener) -> None:
-        """Give a listener its host, unless an earlier listener has it."""
+        """Register a listener for its host, unless an earlier listener has that host."""
         self.listeners.setdefault((listener.has_tls, host_of(listener.hostname)), listener)
 
     def reserve_host(self, listener: GatewayListener) -> None:
-        """Add a listener that serves nothing, if a wildcard would open its host to others.
+        """Register a listener that serves nothing, to keep its host from a wildcard listener.
 
-        That is the case if the wildcard's listener may allow namespaces which this one excludes.
+        Otherwise the wildcard listener would get the requests for that host. That matters only if
+        it may allow routes from namespaces which `listener` excludes.
         """
-        wider = self.listener_of(host_of(listener.hostname), has_tls=listener.has_tls)
-        if wider and listener.namespaces not in (wider.namespaces, {"from": "All"}):
+        wildcard_listener = self.listener_of(host_of(listener.hostname), has_tls=listener.has_tls)
+        if wildcard_listener and listener.namespaces not in (
+            wildcard_listener.namespaces,
+            {"from": "All"},
+        ):
             self.add(listener)
 
     def listener_of(self, host: str, *, has_tls: bool) -> GatewayListener | None:
         """Return the most specific listener for a host; no other one gets its requests."""
-        found = (self.listeners.get((has_tls, each)) for each in (host, *wider_hosts(host)))
-        return next(filter(None, found), None)
+        candidates = (
+            self.listeners.get((has_tls, pattern)) for pattern in (host, *wider_hosts(host))
+        )
+        return next(filter(None, candidates), None)
 
     @property
     def is_restricted(self) -> bool:
         """Whether any listener may exclude a namespace."""
-        return any(each.namespaces.get("from") != "All" for each in self.listeners.values())
+        return any(listener.namespaces.get("from") != "All" for listener in self.listeners.values())
 
 
 def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
-    """Return the listeners that own a host, grouped by `GatewayListener.scope`."""
+    """Group the listeners of `gateways` into scopes, keyed by `GatewayListener.scope`."""
     scopes: dict[str, Scope] = {}
     for name, gateway in gateways.items():
         scope_at_port: dict[int, Scope] = {}
@@ -112,6 +138,8 @@ def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
                 scope = scopes.setdefault(listener.scope, Scope(name, {}))
                 scope.add(listener)
                 scope_at_port[listener.port] = scope
+
+        # An accepted listener has no scope only if it has no usable certificate.
         for listener in gateway.listeners:
             lacks_certificate = listener.scope is None and "Accepted" not in listener.faults
             if lacks_certificate and listener.port in scope_at_port:
@@ -121,26 +149,33 @@ def scopes_of(gateways: Mapping[Name, Gateway]) -> dict[str, Scope]:
 
 def host_of(hostname: str) -> str:
     """Convert a `hostname` of the API: `*.example.com` to `**.example.com`, and "" to `**`."""
-    return f"*{hostname}" if hostname.startswith("*.") else hostname or ANY_HOST
+    if hostname.startswith("*."):
+        return f"*{hostname}"
+    return hostname or ANY_HOST
 
 
 def hostname_of(host: str) -> str:
-    """Undo `host_of`. Sites of Ingress objects use this spelling too."""
-    return "" if host == ANY_HOST else host.removeprefix("*") if host.startswith("**.") else host
+    """Undo `host_of`. The sites of Ingress objects use the resulting spelling too."""
+    if host == ANY_HOST:
+        return ""
+    return host.removeprefix("*") if host.startswith("**.") else host
 
 
 def wider_hosts(host: str) -> Iterator[str]:
-    """Yield the wildcards that cover `host`, the most specific one first."""
-    rest = host.removeprefix("**.")
-    while rest := rest.partition(".")[2]:
-        yield f"**.{rest}"
+    """Yield the wildcards that cover `host`, the most specific one first.
+
+    For `a.example.com` these are `**.example.com`, `**.com` and `**`.
+    """
+    domain = host.removeprefix("**.")
+    while domain := domain.partition(".")[2]:
+        yield f"**.{domain}"
     if host != ANY_HOST:
         yield ANY_HOST
 
 
-def covers(wide: str, host: str) -> bool:
-    """Return whether the pattern `wide` matches every name that `host` matches."""
-    return wide == host or (wide.startswith("**") and host.endswith(wide[2:]))
+def covers(pattern: str, host: str) -> bool:
+    """Return whether `pattern` matches every name that `host` matches."""
+    return pattern == host or (pattern.startswith("**") and host.endswith(pattern[2:]))
 
 
 def attach(
@@ -150,36 +185,55 @@ def attach(
     gateways: Mapping[Name, Gateway],
     scopes: Mapping[str, Scope],
 ) -> Attachment:
-    """Return where a route is served; parents other than `gateways` are left out."""
+    """Attach a route to the listeners that its `parentRefs` select and that allow it.
+
+    Parents that are not among `gateways`, such as those of other controllers, are left out.
+    """
     hostnames = manifest["spec"].get("hostnames")
-    hosts = [host_of(each) for each in hostnames if _is_hostname(each)] if hostnames else [ANY_HOST]
+    if hostnames:
+        hosts = [host_of(hostname) for hostname in hostnames if _is_hostname(hostname)]
+    else:
+        hosts = [ANY_HOST]
     parents: list[RouteParent] = []
     sites: dict[str, dict[bool, int]] = {}
     for reference in manifest["spec"].get("parentRefs") or ():
         if (reference.get("group", GROUP), reference.get("kind", "Gateway")) != (GROUP, "Gateway"):
             continue
-        name = Name(reference.get("namespace") or route.name.namespace, reference.get("name", ""))
-        lookup.asked.add(ObjectId("Gateway", name))
-        if name not in gateways:
+        gateway = Name(
+            reference.get("namespace") or route.name.namespace, reference.get("name", "")
+        )
+        # Record the dependency even on an unknown Gateway, as it may appear later.
+        lookup.asked.add(ObjectId("Gateway", gateway))
+        if gateway not in gateways:
             continue
-        chosen = [each for each in gateways[name].listeners if _is_named(each, reference)]
-        allowing = [each for each in chosen if _allows(each, name, route, lookup)]
-        matching = [each for each in allowing if any(shared_hosts(each, hosts))]
-        refused = None if matching else _refusal(route, name, chosen, allowing)
-        parents.append(RouteParent(reference, name, tuple(e.name for e in matching), refused))
-        for each in matching:
-            for key in _sites_at(each, hosts, scopes):
-                sites.setdefault(key, {})[each.has_tls] = each.port
+
+        # Narrow down the listeners: by `sectionName` and `port`, by `allowedRoutes`, and by host.
+        selected = [
+            listener for listener in gateways[gateway].listeners if _is_named(listener, reference)
+        ]
+        allowing = [listener for listener in selected if _allows(listener, gateway, route, lookup)]
+        matching = [listener for listener in allowing if any(shared_hosts(listener, hosts))]
+        refusal = None if matching else _refusal(route, gateway, selected, allowing)
+        parents.append(
+            RouteParent(reference, gateway, tuple(listener.name for listener in matching), refusal)
+        )
+        for listener in matching:
+            for key in _sites_at(listener, hosts, scopes):
+                sites.setdefault(key, {})[listener.has_tls] = listener.port
+
+    # A route without one of our Gateways as a parent is not translated, so it costs nothing.
     rules = (manifest["spec"].get("rules") or [{}]) if parents else ()
-    matches = sum(map(_cost_of_rule, rules))
+    matches_count = sum(map(_cost_of_rule, rules))
     # A backend costs about as much memory as a path.
-    paths = max(matches, sum(len(rule.get("backendRefs") or ()) for rule in rules))
-    return Attachment(manifest, tuple(parents), sites, matches, paths * (len(sites) or 1))
+    paths_per_site = max(matches_count, sum(len(rule.get("backendRefs") or ()) for rule in rules))
+    paths_count = paths_per_site * (len(sites) or 1)
+    return Attachment(manifest, tuple(parents), sites, matches_count, paths_count)
 
 
 def _is_named(listener: GatewayListener, reference: Object) -> bool:
-    has_name = reference.get("sectionName") in (None, listener.name)
-    return has_name and reference.get("port") in (None, listener.port)
+    """Return whether a listener fits the `sectionName` and `port` of a `parentRefs` entry."""
+    name_matches = reference.get("sectionName") in (None, listener.name)
+    return name_matches and reference.get("port") in (None, listener.port)
 
 
 def _allows(listener: GatewayListener, gateway: Name, route: ObjectId, lookup: Lookup) -> bool:
@@ -188,41 +242,49 @@ def _allows(listener: GatewayListener, gateway: Name, route: ObjectId, lookup: L
 
 def admits(listener: GatewayListener, gateway: Name, namespace: str, lookup: Lookup) -> bool:
     """Return whether the `allowedRoutes` of a listener include a namespace."""
-    source = listener.namespaces.get("from", "Same")
+    allowed_from = listener.namespaces.get("from", "Same")
     selector = listener.namespaces.get("selector")
-    if source == "Selector" and selector is not None:
-        found = lookup.get("Namespace", Name("", namespace))
-        return found is not None and _selects(selector, found["labels"])
-    return source == "All" or (source == "Same" and namespace == gateway.namespace)
+    if allowed_from == "Selector" and selector is not None:
+        namespace_object = lookup.get("Namespace", Name("", namespace))
+        return namespace_object is not None and _selects(selector, namespace_object["labels"])
+    return allowed_from == "All" or (allowed_from == "Same" and namespace == gateway.namespace)
 
 
 def _selects(selector: Object, labels: Mapping[str, str]) -> bool:
     """Return whether a label selector matches; an invalid one matches nothing."""
-    for each in selector.get("matchExpressions") or ():
-        value = labels.get(each.get("key"))
-        values = each.get("values")
+    for expression in selector.get("matchExpressions") or ():
+        value = labels.get(expression.get("key"))
+        values = expression.get("values")
+        # `In` and `NotIn` are valid only with values, and the other operators only without.
         if values:
-            results = {"In": value in values, "NotIn": value not in values}
+            result_by_operator = {"In": value in values, "NotIn": value not in values}
         else:
-            results = {"Exists": value is not None, "DoesNotExist": value is None}
-        if not results.get(each.get("operator")):
+            result_by_operator = {"Exists": value is not None, "DoesNotExist": value is None}
+        if not result_by_operator.get(expression.get("operator")):
             return False
-    return all(labels.get(key) == text for key, text in (selector.get("matchLabels") or {}).items())
+    return all(
+        labels.get(key) == required_value
+        for key, required_value in (selector.get("matchLabels") or {}).items()
+    )
 
 
 def shared_hosts(listener: GatewayListener, hosts: Iterable[str]) -> Iterator[str]:
-    """Yield the hosts that both a listener and a route with `hosts` match."""
-    own = host_of(listener.hostname)
+    """Yield the hosts that match both a listener and a route with `hosts`."""
+    listener_host = host_of(listener.hostname)
     for host in hosts:
-        if covers(own, host):
+        if covers(listener_host, host):
             yield host
-        elif covers(host, own):
-            yield own
+        elif covers(host, listener_host):
+            yield listener_host
 
 
 def _sites_at(
     listener: GatewayListener, hosts: Iterable[str], scopes: Mapping[str, Scope]
 ) -> Iterator[str]:
+    """Yield the keys of the sites at which `listener` serves a route with `hosts`.
+
+    A host for which the scope has a more specific listener is left out.
+    """
     if listener.scope is not None:
         for host in shared_hosts(listener, hosts):
             if scopes[listener.scope].listener_of(host, has_tls=listener.has_tls) is listener:
@@ -232,10 +294,16 @@ def _sites_at(
 def _refusal(
     route: ObjectId,
     gateway: Name,
-    chosen: Sequence[GatewayListener],
+    selected: Sequence[GatewayListener],
     allowing: Sequence[GatewayListener],
 ) -> Fault:
-    if not chosen:
+    """Return why a route is attached to none of a Gateway's listeners.
+
+    Args:
+        selected: the listeners that the route's reference selects.
+        allowing: those among them whose `allowedRoutes` include the route.
+    """
+    if not selected:
         advice = "has no listener with this `sectionName` and `port`; correct or remove them"
         return Fault("NoMatchingParent", f"the Gateway {gateway} {advice}")
     if not allowing:
@@ -244,5 +312,7 @@ def _refusal(
             f"the Gateway {gateway} allows no {route.kind} of the namespace"
             f" {route.name.namespace} here; ask its owner to change `allowedRoutes`",
         )
-    expected = ", ".join(dict.fromkeys(each.hostname or "any valid name" for each in allowing))
+    expected = ", ".join(
+        dict.fromkeys(listener.hostname or "any valid name" for listener in allowing)
+    )
     return Fault("NoMatchingListenerHostname", f"expected one of these in `hostnames`: {expected}")

@@ -24,12 +24,12 @@ _FIELDS: Final = {"hostname", "subjectAltNames", "caCertificateRefs", "wellKnown
 
 @dataclass(frozen=True, slots=True)
 class BackendTls:
-    """How the pods behind a port are reached.
+    """The TLS settings with which meshlb connects to the pods behind a Service's port.
 
     Attributes:
-        options: the `tls` of their pool; None if there is no valid policy.
-        fault: why they must get no requests; empty if they may.
-        policies: what became of each policy for this port.
+        options: the `tls` option of their pool; None if there is no valid policy.
+        fault: why the pods must get no requests; empty if they may.
+        policies: the outcome for each policy that concerns this port, for that policy's status.
     """
 
     options: Options | None = None
@@ -38,72 +38,99 @@ class BackendTls:
 
 
 def unlisted_in(namespace: str) -> ObjectId:
-    """Return the id of the marker that a namespace's policies are unknown; "" means all."""
+    """Return the id of a pseudo-object that marks a namespace's policies as unknown.
+
+    The controller stores this marker while it cannot list the BackendTLSPolicies of `namespace`.
+    The namespace "" stands for all namespaces.
+    """
     return ObjectId("Unlisted", Name(namespace, _KIND))
 
 
 def backend_tls(service: Name, port: int, lookup: Lookup, files: SecretFiles) -> BackendTls:
-    """Return the effect of the policies for a port. One that names the port takes precedence.
+    """Return the TLS settings that the BackendTLSPolicies give a Service's port.
+
+    A policy that names the port in `sectionName` takes precedence over one for the whole Service.
+    Among policies with the same target, the oldest wins.
 
     Raises:
-        OSError: the file for the CAs cannot be written.
+        OSError: the file for the CA certificates cannot be written.
     """
-    if any(lookup.get(*unlisted_in(each)) is not None for each in ("", service.namespace)):
+    if any(
+        lookup.get(*unlisted_in(namespace)) is not None for namespace in ("", service.namespace)
+    ):
         return BackendTls(
             fault=f"cannot tell whether the Service {service} needs TLS; check that the role of"
             " meshlb allows `list` and `watch` for backendtlspolicies"
         )
+
     ports = (lookup.get("Service", service) or {}).get("ports", ())
     port_name = next((name for name, number in ports if number == port), "")
+    # The key is a `sectionName`: the name of a port, or "" for the whole Service.
     by_section: dict[str, BackendTls] = {}
-    found: list[PolicyFindings] = []
+    findings: list[PolicyFindings] = []
     for policy, manifest, section in policies_for(_KIND, service, lookup):
         if section and all(section != name for name, _ in ports):
             fault = Fault("TargetNotFound", f"the Service {service} has no port named {section}")
-            found.append(PolicyFindings(policy, manifest, fault))
+            findings.append(PolicyFindings(policy, manifest, fault))
         elif section in by_section:
-            found.append(conflicted(policy, manifest, by_section[section].policies[0].id))
+            winner = by_section[section].policies[0].id
+            findings.append(conflicted(policy, manifest, winner))
         elif section in ("", port_name):
             by_section[section] = _translate(policy, manifest, lookup, files)
-            found += by_section[section].policies
-    chosen = by_section.get(port_name) or by_section.get("") or BackendTls()
-    return BackendTls(chosen.options, chosen.fault, tuple(found))
+            findings += by_section[section].policies
+
+    effective = by_section.get(port_name) or by_section.get("") or BackendTls()
+    return BackendTls(effective.options, effective.fault, tuple(findings))
 
 
 def _translate(
     policy: ObjectId, manifest: Object, lookup: Lookup, files: SecretFiles
 ) -> BackendTls:
-    ca = refused = unresolved = None
+    """Translate one policy. It is accepted as long as one of its CA references is usable."""
+    ca_file = refusal = reference_fault = None
     try:
         options = _names(manifest["spec"])
     except ValueError as error:
-        refused = Fault("Invalid", str(error))
+        refusal = Fault("Invalid", str(error))
     else:
         if references := manifest["spec"]["validation"].get("caCertificateRefs"):
-            ca, unresolved = _authorities(policy.name, references, lookup, files)
-            options["ca"] = str(ca)
-            if unresolved and ca is None:
-                refused = Fault("NoValidCACertificate", unresolved.message)
-    found = (PolicyFindings(policy, manifest, refused, unresolved, ca),)
-    if refused:
-        return BackendTls(None, f"the {policy} is invalid: {refused.message}", found)
-    return BackendTls(options, "", found)
+            ca_file, reference_fault = _authorities(policy.name, references, lookup, files)
+            options["ca"] = str(ca_file)
+            if reference_fault and ca_file is None:
+                refusal = Fault("NoValidCACertificate", reference_fault.message)
+    findings = (PolicyFindings(policy, manifest, refusal, reference_fault, ca_file),)
+    if refusal:
+        return BackendTls(None, f"the {policy} is invalid: {refusal.message}", findings)
+    return BackendTls(options, "", findings)
 
 
 def _names(spec: Object) -> Options:
-    """Return a policy's `server_name` and `alt_names`; raise `ValueError` if it is invalid."""
-    asked = spec.get("validation") or {}
-    unknown = [*(spec.keys() - {"targetRefs", "validation", "options"}), *(asked.keys() - _FIELDS)]
-    if unknown := [*unknown, *(spec.get("options") or ())]:
-        raise ValueError(f"meshlb does not support {min(unknown)}; remove it")
-    cas = bool(asked.get("caCertificateRefs")), asked.get("wellKnownCACertificates") or ""
-    if cas not in ((True, ""), (False, "System")):
+    """Return the options `server_name` and `alt_names` for a policy's `spec`.
+
+    Raises:
+        ValueError: the policy is invalid, or has a field that meshlb does not support.
+    """
+    validation = spec.get("validation") or {}
+    unknown_fields = [
+        *(spec.keys() - {"targetRefs", "validation", "options"}),
+        *(validation.keys() - _FIELDS),
+    ]
+    # The keys in `options` are specific to each implementation, and meshlb has none.
+    unsupported = [*unknown_fields, *(spec.get("options") or ())]
+    if unsupported:
+        raise ValueError(f"meshlb does not support {min(unsupported)}; remove it")
+
+    has_ca_references = bool(validation.get("caCertificateRefs"))
+    well_known_cas = validation.get("wellKnownCACertificates") or ""
+    if (has_ca_references, well_known_cas) not in ((True, ""), (False, "System")):
         raise ValueError("expected either caCertificateRefs, or wellKnownCACertificates: System")
+
     options = {
-        "server_name": asked.get("hostname") or "",
+        "server_name": validation.get("hostname") or "",
         "alt_names": [
-            each.get(str(each.get("type")).lower()) or ""
-            for each in asked.get("subjectAltNames") or ()
+            # The type `Hostname` has its value in the field `hostname`, and `URI` in `uri`.
+            alt_name.get(str(alt_name.get("type")).lower()) or ""
+            for alt_name in validation.get("subjectAltNames") or ()
         ],
     }
     try:
@@ -119,22 +146,27 @@ def _names(spec: Object) -> Options:
 def _authorities(
     policy: Name, references: list[Object], lookup: Lookup, files: SecretFiles
 ) -> tuple[Path | None, Fault | None]:
-    """Return a file with the CAs of the valid references, and the first invalid one's fault."""
-    texts = []
+    """Write the CA certificates that a policy's `caCertificateRefs` name to one file.
+
+    Return that file, or None if there are no usable certificates; and the fault of the first
+    invalid reference, or None.
+    """
+    pem_texts = []
     faults = []
-    for each in references:
-        name = Name(policy.namespace, each.get("name", ""))
-        if (each.get("group") or "", each.get("kind")) != ("", "ConfigMap"):
-            kind = f"{each.get('kind')}.{each.get('group') or ''}".rstrip(".")
+    for reference in references:
+        name = Name(policy.namespace, reference.get("name", ""))
+        if (reference.get("group") or "", reference.get("kind")) != ("", "ConfigMap"):
+            kind = f"{reference.get('kind')}.{reference.get('group') or ''}".rstrip(".")
             faults.append(Fault("InvalidKind", f"expected a ConfigMap with CAs, but found {kind}"))
-        elif text := (lookup.get("ConfigMap", name) or {}).get("ca.crt"):
-            texts.append(text)
+        elif pem_text := (lookup.get("ConfigMap", name) or {}).get("ca.crt"):
+            pem_texts.append(pem_text)
         else:
             faults.append(
                 Fault("InvalidCACertificateRef", f"there is no ConfigMap {name} with `ca.crt`")
             )
+
     try:
-        path = files.backend_authorities(policy, tuple(texts)) if texts else None
+        path = files.backend_authorities(policy, tuple(pem_texts)) if pem_texts else None
     except ValueError as error:
         return None, Fault("InvalidCACertificateRef", str(error))
     return path, next(iter(faults), None)

@@ -1,8 +1,10 @@
-"""Turns the `backendRefs` of a rule into a pool, or into a split between pools.
+"""Turns the `backendRefs` of a rule into a pool, or into a weighted split between pools.
 
-The share of an invalid reference gets 500 (`UNAVAILABLE` with gRPC), and that of a Service without
-ready pods 503; its sessions move to another Service of the rule. The `appProtocol` of a port may be
-`kubernetes.io/h2c`, `kubernetes.io/ws` or `kubernetes.io/wss`.
+The share of requests that would go to an invalid reference is answered with 500 (`UNAVAILABLE` with
+gRPC). The share of a Service without ready pods is answered with 503, and its sticky sessions move
+to another Service of the rule.
+
+The `appProtocol` of a port may be `kubernetes.io/h2c`, `kubernetes.io/ws` or `kubernetes.io/wss`.
 """
 
 import hashlib
@@ -39,7 +41,7 @@ from meshlb.model import PoolName
 
 REFERENCES_MAX: Final = 16
 REFERENCE_WEIGHT_MAX: Final = 1_000_000
-"""The API's own limits for the `backendRefs` of one rule."""
+"""The Gateway API's own limits on the number and the weights of a rule's `backendRefs`."""
 
 _APP_PROTOCOLS: Final[Mapping[str, Options]] = {
     "kubernetes.io/h2c": {"protocol": "h2"},
@@ -48,11 +50,15 @@ _APP_PROTOCOLS: Final[Mapping[str, Options]] = {
     "kubernetes.io/wss": {"tls": {"verify": False}},
     "https": {"tls": {"verify": False}},
 }
-"""The options for the `appProtocol` of a port (GEP-1911). Charts name many more, such as `tcp`."""
+"""The pool options for each `appProtocol` of a port (GEP-1911).
+
+Helm charts use many other values, such as `tcp`. These are ignored, unless they begin with
+`kubernetes.io/`.
+"""
 
 
 class _Port(NamedTuple):
-    """A port of a Service that a rule may use."""
+    """A port of a Service that a rule may use, with the Service's name and trimmed object."""
 
     service: Name
     known: Object
@@ -63,121 +69,156 @@ class _Port(NamedTuple):
 def backends_of(
     route: ObjectId, manifest: Object, rule_index: int, lookup: Lookup, hosts: HostTranslator
 ) -> RuleBackends:
-    """Return where a rule sends its requests; raise `OSError` if a file cannot be written."""
+    """Return where a rule sends its requests.
+
+    Raises:
+        OSError: a file with CA certificates cannot be written.
+    """
     rules = manifest["spec"].get("rules")
-    where = f"rules[{rule_index}]"
+    rule_path = f"rules[{rule_index}]"
     rule = rules[rule_index] if isinstance(rules, list) and rule_index < len(rules) else {}
     annotations = manifest["annotations"]
     try:
-        references = _references(rule, where)
-        ports = [_resolve(route, each, lookup, hosts) for each, _ in references]
-        valid = [each for each in ports if isinstance(each, _Port)]
-        sticky, policies = rules_of_policies(sorted({each.service for each in valid}), lookup)
+        references = _references(rule, rule_path)
+        resolved = [_resolve(route, reference, lookup, hosts) for reference, _ in references]
+        valid_ports = [port for port in resolved if isinstance(port, _Port)]
+        # Session persistence comes from the rule, or else the annotation, or else a policy.
+        sticky, policies = rules_of_policies(sorted({port.service for port in valid_ports}), lookup)
         if "sessionPersistence" in rule:
-            sticky = sticky_rules(rule["sessionPersistence"], f"{where}.sessionPersistence")
+            sticky = sticky_rules(rule["sessionPersistence"], f"{rule_path}.sessionPersistence")
         elif ANNOTATION in annotations and references:
             sticky = rules_of_annotation(annotations[ANNOTATION])
     except UnsupportedError as error:
         return RuleBackends({"refuse": 500}, refused=error.fault)
+
     pools: dict[PoolName, PoolSettings] = {}
     weights = Counter[PoolName]()
     invalid_weight = 0
-    unresolved = None
-    headers: dict[PoolName, Options] = {}
-    for (reference, own), port in zip(references, ports, strict=True):
-        found = port if isinstance(port, Fault) else _pool_of(route, port, sticky, hosts)
+    first_fault = None
+    edits_by_pool: dict[PoolName, Options] = {}
+    for (reference, header_edits), port in zip(references, resolved, strict=True):
+        pool_or_fault = port if isinstance(port, Fault) else _pool_of(route, port, sticky, hosts)
         weight = reference.get("weight", 1)
-        if isinstance(found, Fault):
+        if isinstance(pool_or_fault, Fault):
             invalid_weight = invalid_weight + weight
-            unresolved = unresolved or found
+            first_fault = first_fault or pool_or_fault
         elif weight or sticky:  # With the weight 0, a Service still keeps its sessions.
-            name, pools[name] = found
+            name, pool = pool_or_fault
+            pools[name] = pool
             weights[name] += weight
-            if headers.setdefault(name, own) != own:
-                advice = f"{where}.backendRefs: expected the same filters for the same Service"
+            # References to the same port share a pool, which can have only one set of edits.
+            if edits_by_pool.setdefault(name, header_edits) != header_edits:
+                advice = f"{rule_path}.backendRefs: expected the same filters for the same Service"
                 return RuleBackends({"refuse": 500}, refused=Fault("IncompatibleFilters", advice))
-    is_grpc = route.kind == "GRPCRoute"  # Its clients are to see UNAVAILABLE, which is 503.
+
+    # A pool without backends takes the share of the invalid references, or all new sessions if
+    # every weight is 0. It answers 500, but 503 for gRPC, which its clients see as UNAVAILABLE.
+    is_grpc = route.kind == "GRPCRoute"
     if pools and (invalid_weight or not weights.total()):
-        name = PoolName(shortened(f"{route.name.namespace}_unresolved{'-grpc' * is_grpc}"))
+        suffix = "-grpc" if is_grpc else ""
+        name = PoolName(shortened(f"{route.name.namespace}_unresolved{suffix}"))
         pools[name] = RemotePoolSettings() if is_grpc else UnresolvedPoolSettings()
-        weights[name], headers[name] = invalid_weight or 1, {}
+        weights[name] = invalid_weight or 1
+        edits_by_pool[name] = {}
+
     target: Options = {"split": FixedShares(weights.items())}
-    if len(pools) < 2:
-        target = {"pool": next(iter(pools))} if pools else {"refuse": 503 if is_grpc else 500}
-    policies += (policy for each in valid for policy in each.tls.policies)
+    if not pools:
+        target = {"refuse": 503 if is_grpc else 500}
+    elif len(pools) < 2:
+        target = {"pool": next(iter(pools))}
+
+    policies += (policy for valid_port in valid_ports for policy in valid_port.tls.policies)
     notes = tuple(
         f"{unknown}: has no effect; the only annotation for routes is {ANNOTATION}"
         for unknown in sorted(annotations.keys() - {ANNOTATION})[:1]
     )
     return RuleBackends(
-        target, pools, unresolved, notes=notes, policies=tuple(policies), headers=headers
+        target, pools, first_fault, notes=notes, policies=tuple(policies), headers=edits_by_pool
     )
 
 
-def _references(rule: object, where: str) -> list[tuple[Object, Options]]:
-    """Return the `backendRefs` of a rule, each with its changes to header fields."""
-    listed = rule.get("backendRefs", []) if isinstance(rule, dict) else None
-    if not isinstance(listed, list) or len(listed) > REFERENCES_MAX:
-        raise unexpected(f"{where}.backendRefs", f"at most {REFERENCES_MAX} references", listed)
-    found = []
-    for number, each in enumerate(listed):
-        here = f"{where}.backendRefs[{number}]"
-        found.append((each, backend_headers(each, here)))
-        if not 0 <= each.get("weight", 1) <= REFERENCE_WEIGHT_MAX:
-            raise unexpected(f"{here}.weight", f"0 to {REFERENCE_WEIGHT_MAX}", each["weight"])
-    return found
+def _references(rule: object, rule_path: str) -> list[tuple[Object, Options]]:
+    """Validate the `backendRefs` of a rule, and return each with its header edits."""
+    entries = rule.get("backendRefs", []) if isinstance(rule, dict) else None
+    if not isinstance(entries, list) or len(entries) > REFERENCES_MAX:
+        raise unexpected(
+            f"{rule_path}.backendRefs", f"at most {REFERENCES_MAX} references", entries
+        )
+    references = []
+    for index, reference in enumerate(entries):
+        reference_path = f"{rule_path}.backendRefs[{index}]"
+        references.append((reference, backend_headers(reference, reference_path)))
+        if not 0 <= reference.get("weight", 1) <= REFERENCE_WEIGHT_MAX:
+            raise unexpected(
+                f"{reference_path}.weight", f"0 to {REFERENCE_WEIGHT_MAX}", reference["weight"]
+            )
+    return references
 
 
 def _resolve(
     route: ObjectId, reference: Object, lookup: Lookup, hosts: HostTranslator
 ) -> _Port | Fault:
-    """Return the port that a reference names. Without a grant, tell nothing about the Service."""
+    """Return the Service's port that an entry in `backendRefs` names, or why it is invalid."""
     group = reference.get("group", "")
     kind = reference.get("kind") or "Service"
     if (group, kind) != ("", "Service"):
-        found = f"{kind}.{group}" if group else kind
-        return Fault("InvalidKind", f"expected a Service as the backend, but found {found}")
+        full_kind = f"{kind}.{group}" if group else kind
+        return Fault("InvalidKind", f"expected a Service as the backend, but found {full_kind}")
+
     name = Name(reference.get("namespace") or route.name.namespace, reference.get("name", ""))
+    # Check the grant first, so that a route without one learns nothing about the Service.
     if not lookup.permits(route, ObjectId("Service", name)):
         advice = f"allow it with a ReferenceGrant in {name.namespace}"
         return Fault("RefNotPermitted", f"the Service {name} is in another namespace; {advice}")
-    if (known := lookup.get("Service", name)) is None:
+    if (service := lookup.get("Service", name)) is None:
         return Fault("BackendNotFound", f"there is no Service {name}")
     if fault := fault_of_external_name(route, name, lookup):
         return fault
-    number = reference.get("port", 0)
-    if all(port != number for _, port in known["ports"]) and not (known["external"] and number > 0):
-        listed = ", ".join(str(port) for _, port in known["ports"]) or "none"
-        message = f"expected a port of the Service {name} ({listed}), but found {number or 'none'}"
+
+    port_number = reference.get("port", 0)
+    is_undeclared = all(port != port_number for _, port in service["ports"])
+    # An ExternalName Service need not declare its ports.
+    if is_undeclared and not (service["external"] and port_number > 0):
+        declared_ports = ", ".join(str(port) for _, port in service["ports"]) or "none"
+        message = (
+            f"expected a port of the Service {name} ({declared_ports}),"
+            f" but found {port_number or 'none'}"
+        )
         return Fault("BackendNotFound", message)
-    return _Port(name, known, number, backend_tls(name, number, lookup, hosts.files))
+    return _Port(name, service, port_number, backend_tls(name, port_number, lookup, hosts.files))
 
 
 def _pool_of(
     route: ObjectId, port: _Port, sticky: StickyRules, hosts: HostTranslator
 ) -> tuple[PoolName, PoolSettings] | Fault:
+    """Return the name and settings of the pool for a Service's port, or why it is unusable."""
     protocol = (port.known.get("app_protocols", {}).get(str(port.number)) or "").lower()
     if protocol.startswith("kubernetes.io/") and protocol not in _APP_PROTOCOLS:
         message = f"meshlb does not speak {protocol}, the appProtocol of the Service {port.service}"
         return Fault("UnsupportedProtocol", message)
     if port.tls.fault:
         return Fault("InvalidBackendTLSPolicy", port.tls.fault)
+
     options = dict(_APP_PROTOCOLS.get(protocol, {}))
     if port.tls.options:
         options["tls"] = port.tls.options
     if sticky:
-        options["sticky"] = [PersistenceSettings.model_validate(each) for each in sticky]
+        options["sticky"] = [
+            PersistenceSettings.model_validate(sticky_rule) for sticky_rule in sticky
+        ]
     if route.kind == "GRPCRoute":
         options["protocol"] = "h2"
     try:
         name, pool = hosts.service_pool(port.service, port.known, str(port.number), options)
     except RejectedError as error:
         return Fault("BackendNotFound", f"the Service {port.service} cannot be used: {error}")
-    is_foreign = route.name.namespace != port.service.namespace
-    if not (sticky or is_foreign or port.tls.options):
+
+    is_cross_namespace = route.name.namespace != port.service.namespace
+    if not (sticky or is_cross_namespace or port.tls.options):
         return name, pool
-    # Give the pool its own name, so that objects with other options do not share it. Cookies are
-    # still sealed with the usual name, so sessions survive a change of these options.
-    requested = json.dumps([sticky, bool(port.tls.options)], sort_keys=True)
-    digest = hashlib.blake2b(requested.encode(), digest_size=6).hexdigest()
+    # Give the pool its own name, so that objects with other options do not share it, and a route
+    # does not change the usual pool of another namespace. Session cookies are still bound to the
+    # usual name (`seals_as`), so sessions survive a change of these options.
+    options_json = json.dumps([sticky, bool(port.tls.options)], sort_keys=True)
+    digest = hashlib.blake2b(options_json.encode(), digest_size=6).hexdigest()
     return PoolName(shortened(f"{name}_{digest}")), pool.model_copy(update={"seals_as": name})

@@ -1,8 +1,11 @@
-"""Translates the `filters` of a rule into the options of routes. Must not know backends.
+"""Translates the `filters` of a Gateway API rule into the options of meshlb's routes.
 
-A field that the listener sets, such as `X-Real-IP`, can be replaced but not removed. A split whose
-Services get different request fields is not compiled. With `CORS`, nodes answer all preflights, and
-remove the pod's CORS fields.
+This module must not depend on how backends are resolved.
+
+A header that meshlb's listener sets, such as `X-Real-IP`, can be replaced but not removed. If the
+Services of a weighted split get different request headers, the C fast path does not serve that
+route. With the filter `CORS`, meshlb answers all preflight requests itself, and removes the CORS
+headers from the pod's responses.
 """
 
 import re
@@ -28,7 +31,7 @@ from meshlb.model import PoolName
 from meshlb.records import dataclass
 
 CORS_AGE_S_MAX: Final = 365 * 86_400
-"""The most that `cors.max_age` accepts. A longer one is shortened, as browsers do anyway."""
+"""The largest `cors.max_age` that meshlb accepts. A longer one is capped, as browsers do anyway."""
 
 _ADDED_SET_COOKIE: Final = "cookie"
 """The key in the `headers` option that holds the value of a `Set-Cookie` to add to responses.
@@ -45,13 +48,14 @@ _placeholder = re.compile(r"\{[a-z_][a-z0-9_]*\}|\{\}").search
 
 @dataclass(slots=True)
 class Filters:
-    """What the filters of a rule ask for.
+    """The translation of a rule's filters.
 
     Attributes:
         options: the route options that depend neither on the match nor on the listener.
-        redirect: its `requestRedirect`; None: backends answer.
-        path: the new path for the redirect or the backends; None: it stays.
-        replaces_prefix: `path` replaces only the prefix of the match, and has no final slash.
+        redirect: the rule's `requestRedirect`; None if requests go to backends.
+        path: the new path for the redirect or the backends; None if the path is not changed.
+        replaces_prefix: whether `path` replaces only the prefix of the match. It then has no
+            trailing slash.
     """
 
     options: Options = field(default_factory=dict)
@@ -66,180 +70,229 @@ class Filters:
         `/new/{1}`, where `{1}` stands for the text that `*` matched. The other rewrites exactly
         `/old` to `/new`.
         """
-        places = [(match.place, self.path)]
+        # Each variant is (the options that match the path, the new path).
+        variants = [(match.place, self.path)]
         if self.replaces_prefix and match.prefix is not None:
-            places = [(below(match.prefix), f"{self.path}/{{1}}")]
-            if match.prefix:
-                places.append(({"path": match.prefix, "exact": True}, self.path or "/"))
-        for place, path in places:
-            options = place | match.conditions | self.options
+            variants = [(below(match.prefix), f"{self.path}/{{1}}")]
+            if match.prefix:  # The prefix `/` is "" here, and `/*` covers all of its paths.
+                variants.append(({"path": match.prefix, "exact": True}, self.path or "/"))
+
+        for path_options, new_path in variants:
+            options = path_options | match.conditions | self.options
             if self.redirect is not None:
-                site = _site_of(self.redirect, scheme, port)
-                options["redirect"] = f"{site}{path}{{query}}" if path else site
-            elif path:
-                options["rewrite"] = path
+                origin = _site_of(self.redirect, scheme, port)
+                options["redirect"] = f"{origin}{new_path}{{query}}" if new_path else origin
+            elif new_path:
+                options["rewrite"] = new_path
             yield options
 
 
-def filters_of(entries: list[Any], where: str, *, only_headers: bool) -> Filters:
-    """Return the translation of all `entries`, or raise `UnsupportedError`."""
+def filters_of(entries: list[Any], field_path: str, *, only_headers: bool) -> Filters:
+    """Translate the `entries` of a `filters` list, or raise `UnsupportedError`.
+
+    With `only_headers`, only the filters that modify headers are allowed.
+    """
     filters = Filters()
-    kinds = set[str]()
-    known = [kind for kind in _READERS if not only_headers or kind.endswith("HeaderModifier")]
-    for number, entry in enumerate(entries):
-        here = f"{where}[{number}]"
-        kind = entry.get("type") if isinstance(entry, dict) else None
-        if kind is None or kind not in known:
-            raise unexpected(here, f"a filter that meshlb has ({', '.join(known)})", kind)
-        if kind in kinds or {*kinds, kind} >= {"RequestRedirect", "URLRewrite"}:
-            advice = f"{kind} repeats or contradicts an earlier filter; remove one of them"
-            raise UnsupportedError(here, advice, "IncompatibleFilters")
-        kinds.add(kind)
-        key, read = _READERS[kind]
-        read(filters, fields_of(entry, here, type=str, **{key: dict}).get(key), f"{here}.{key}")
+    seen_types = set[str]()
+    supported = [
+        filter_type
+        for filter_type in _READERS
+        if not only_headers or filter_type.endswith("HeaderModifier")
+    ]
+    for index, entry in enumerate(entries):
+        entry_path = f"{field_path}[{index}]"
+        filter_type = entry.get("type") if isinstance(entry, dict) else None
+        if filter_type is None or filter_type not in supported:
+            raise unexpected(
+                entry_path, f"a filter that meshlb has ({', '.join(supported)})", filter_type
+            )
+        incompatible_types = {"RequestRedirect", "URLRewrite"}
+        if filter_type in seen_types or {*seen_types, filter_type} >= incompatible_types:
+            advice = f"{filter_type} repeats or contradicts an earlier filter; remove one of them"
+            raise UnsupportedError(entry_path, advice, "IncompatibleFilters")
+        seen_types.add(filter_type)
+
+        settings_key, add_filter = _READERS[filter_type]
+        settings = fields_of(entry, entry_path, type=str, **{settings_key: dict}).get(settings_key)
+        add_filter(filters, settings, f"{entry_path}.{settings_key}")
     return filters
 
 
-def headers_of(of_rule: Options, by_pool: Mapping[PoolName, Options]) -> HeaderSettings:
-    """Combine a rule's header edits with those of each of its backends, given in `by_pool`."""
-    own = {pool: _combined(of_rule, each) for pool, each in by_pool.items()}
-    if len(set(own.values())) < 2:
-        return next(iter(own.values()), None) or _combined(of_rule)
-    common = _combined(of_rule)
+def headers_of(rule_edits: Options, edits_by_pool: Mapping[PoolName, Options]) -> HeaderSettings:
+    """Combine a rule's header edits with those of each of its backends."""
+    combined = {pool: _combined(rule_edits, edits) for pool, edits in edits_by_pool.items()}
+    if len(set(combined.values())) < 2:  # The edits do not depend on the chosen backend.
+        return next(iter(combined.values()), None) or _combined(rule_edits)
+
+    common = _combined(rule_edits)
     return SplitHeaderSettings.model_construct(
-        by_pool=tuple(own.items()),
-        request_by_pool=any(key.endswith("_request") for e in by_pool.values() for key in e),
+        by_pool=tuple(combined.items()),
+        request_by_pool=any(
+            key.endswith("_request") for edits in edits_by_pool.values() for key in edits
+        ),
         **{key: getattr(common, key) for key in common.model_fields_set},
     )
 
 
 def _combined(*levels: Options) -> HeaderSettings:
-    """Merge header edits into one set that has the effect of applying `levels` in order."""
+    """Merge header edits into one set that has the effect of applying `levels` in order.
+
+    Each level is a `headers` option: that of a rule, or that of one of its backends.
+    """
     merged: Options = {}
     for level in levels:
-        in_schema = {key: each for key, each in level.items() if key != _ADDED_SET_COOKIE}
+        in_schema = {key: value for key, value in level.items() if key != _ADDED_SET_COOKIE}
         validated = HeaderSettings.model_validate(in_schema)
-        for side in ("request", "response"):
-            merged |= _merged_side(side, merged, level, validated)
-    return HeaderSettings.model_construct(**{key: each for key, each in merged.items() if each})
+        for direction in ("request", "response"):
+            merged |= _merged_side(direction, merged, level, validated)
+    return HeaderSettings.model_construct(**{key: value for key, value in merged.items() if value})
 
 
-def _merged_side(side: str, earlier: Options, level: Options, validated: HeaderSettings) -> Options:
-    """Return the edits of requests or of responses: the `earlier` ones, then those of `level`.
+def _merged_side(
+    direction: str, earlier: Options, level: Options, validated: HeaderSettings
+) -> Options:
+    """Merge the header edits of `level` into the `earlier` ones, for one direction.
 
-    If `level` sets or removes a field, earlier edits that set or add this field are dropped.
+    If `level` sets or removes a header, earlier edits that set or add this header are dropped.
+
+    Args:
+        direction: "request" or "response".
+        validated: `level` as the schema has parsed it, without an added `Set-Cookie`.
     """
-    setting = f"set_{side}"
-    adding = f"add_{side}"
-    removing = f"remove_{side}"
-    overridden = {name.lower() for key in (setting, removing) for name in level.get(key, ())}
-    edits: Options = {removing: (*earlier.get(removing, ()), *getattr(validated, removing))}
-    for key in (setting, adding):
-        fields = [each for each in earlier.get(key, ()) if each[0].lower() not in overridden]
+    set_key = f"set_{direction}"
+    add_key = f"add_{direction}"
+    remove_key = f"remove_{direction}"
+    overridden = {name.lower() for key in (set_key, remove_key) for name in level.get(key, ())}
+    edits: Options = {remove_key: (*earlier.get(remove_key, ()), *getattr(validated, remove_key))}
+    for key in (set_key, add_key):
+        headers = [header for header in earlier.get(key, ()) if header[0].lower() not in overridden]
         if key == "add_response" and _ADDED_SET_COOKIE in level:
-            fields.append(("Set-Cookie", level[_ADDED_SET_COOKIE]))
-        edits[key] = HeaderFields((*fields, *getattr(validated, key)))
+            headers.append(("Set-Cookie", level[_ADDED_SET_COOKIE]))
+        edits[key] = HeaderFields((*headers, *getattr(validated, key)))
     return edits
 
 
-def _add_headers(side: str, filters: Filters, raw: object, where: str) -> None:
-    asked = fields_of(raw, where, set=list, add=list, remove=list)
+def _add_headers(direction: str, filters: Filters, raw: object, field_path: str) -> None:
+    """Add a header modifier to `filters`; `direction` is "request" or "response"."""
+    modifier = fields_of(raw, field_path, set=list, add=list, remove=list)
     headers = filters.options.setdefault("headers", {})
     for action in ("set", "add"):
-        here = f"{where}.{action}"
-        option = f"{action}_{side}"
-        for each in named_values(asked.get(action, []), here):
-            name, value = each["name"], each["value"]
-            if found := _placeholder(value):
-                raise unexpected(here, "a value without placeholders", found[0])
+        action_path = f"{field_path}.{action}"
+        option = f"{action}_{direction}"
+        for entry in named_values(modifier.get(action, []), action_path):
+            name, value = entry["name"], entry["value"]
+            # meshlb would expand a text such as `{host}`, which the Gateway API means literally.
+            if placeholder := _placeholder(value):
+                raise unexpected(action_path, "a value without placeholders", placeholder[0])
             if option == "add_request" and name.lower() == "host":
-                raise UnsupportedError(here, "a request has only one `Host`; use URLRewrite")
+                raise UnsupportedError(action_path, "a request has only one `Host`; use URLRewrite")
             if (option, name.lower()) == ("add_response", "set-cookie"):
-                accepted(f"headers.{option}", {"value": value}, here)
+                # The schema refuses this header's name, so check the value under a dummy name.
+                accepted(f"headers.{option}", {"value": value}, action_path)
                 headers[_ADDED_SET_COOKIE] = value
             else:
-                checked = accepted(f"headers.{option}", {name: value}, here)
+                checked = accepted(f"headers.{option}", {name: value}, action_path)
                 headers.setdefault(option, {}).update(checked)
-    for name in asked.get("remove", ()):
-        if accepted(f"headers.remove_{side}", name, f"{where}.remove").lower() in _NEVER_REMOVED:
-            raise UnsupportedError(where, f"`{name}` is managed by the proxy and cannot be removed")
-        headers.setdefault(f"remove_{side}", []).append(name)
+
+    for name in modifier.get("remove", ()):
+        checked_name = accepted(f"headers.remove_{direction}", name, f"{field_path}.remove")
+        if checked_name.lower() in _NEVER_REMOVED:
+            raise UnsupportedError(
+                field_path, f"`{name}` is managed by the proxy and cannot be removed"
+            )
+        headers.setdefault(f"remove_{direction}", []).append(name)
 
 
-def _add_redirect(filters: Filters, raw: object, where: str) -> None:
-    asked = fields_of(raw, where, scheme=str, hostname=str, path=dict, port=int, statusCode=int)
-    if asked.get("scheme", "http") not in _PORTS:
-        raise unexpected(f"{where}.scheme", "http or https", asked["scheme"])
-    if not 0 < asked.get("port", 80) < 1 << 16:
-        raise unexpected(f"{where}.port", "a port from 1 to 65535", asked["port"])
-    _add_url(filters, asked, where)
-    status = accepted("redirect_status", asked.get("statusCode", 302), f"{where}.statusCode")
+def _add_redirect(filters: Filters, raw: object, field_path: str) -> None:
+    redirect = fields_of(
+        raw, field_path, scheme=str, hostname=str, path=dict, port=int, statusCode=int
+    )
+    if redirect.get("scheme", "http") not in _PORTS:
+        raise unexpected(f"{field_path}.scheme", "http or https", redirect["scheme"])
+    if not 0 < redirect.get("port", 80) < 1 << 16:
+        raise unexpected(f"{field_path}.port", "a port from 1 to 65535", redirect["port"])
+    _add_url(filters, redirect, field_path)
+    status = accepted(
+        "redirect_status", redirect.get("statusCode", 302), f"{field_path}.statusCode"
+    )
+    # The Gateway API redirects even a request that is already at the target.
     filters.options |= {"redirect_status": status, "redirect_always": True}
-    filters.redirect = asked
+    filters.redirect = redirect
 
 
 def _site_of(redirect: Object, scheme: str, port: int) -> str:
-    """Return the beginning of the `Location`, for a listener with this scheme and port."""
+    """Return the scheme, host and port of a redirect's `Location`, given those of the listener."""
+    # Without a port of its own, a redirect that names a scheme uses that scheme's default port.
     port = redirect.get("port") or _PORTS.get(redirect.get("scheme", ""), port)
     scheme = redirect.get("scheme", scheme)
-    site = f"{scheme}://{redirect.get('hostname', '{host}')}"
-    return site if port == _PORTS[scheme] else f"{site}:{port:d}"
+    origin = f"{scheme}://{redirect.get('hostname', '{host}')}"
+    return origin if port == _PORTS[scheme] else f"{origin}:{port:d}"
 
 
-def _add_rewrite(filters: Filters, raw: object, where: str) -> None:
-    asked = fields_of(raw, where, hostname=str, path=dict)
-    _add_url(filters, asked, where)
-    if "hostname" in asked:
+def _add_rewrite(filters: Filters, raw: object, field_path: str) -> None:
+    rewrite = fields_of(raw, field_path, hostname=str, path=dict)
+    _add_url(filters, rewrite, field_path)
+    if "hostname" in rewrite:
         headers = filters.options.setdefault("headers", {})
-        headers.setdefault("set_request", {})["Host"] = asked["hostname"]
+        headers.setdefault("set_request", {})["Host"] = rewrite["hostname"]
 
 
-def _add_url(filters: Filters, asked: Object, where: str) -> None:
-    """Check the host of a redirect or a rewrite, and add its path."""
+def _add_url(filters: Filters, asked: Object, field_path: str) -> None:
+    """Validate the `hostname` of a redirect or a rewrite, and store its new path in `filters`."""
     if "hostname" in asked and not _is_host(asked["hostname"]):
-        raise unexpected(f"{where}.hostname", "a host name in lower case", asked["hostname"])
+        raise unexpected(f"{field_path}.hostname", "a host name in lower case", asked["hostname"])
     if "path" not in asked:
         return
-    where = f"{where}.path"
-    kind = asked["path"].get("type")
-    if kind not in ("ReplaceFullPath", "ReplacePrefixMatch"):
-        raise unexpected(where, "ReplaceFullPath or ReplacePrefixMatch", kind)
-    key = f"r{kind[1:]}"
-    text = fields_of(asked["path"], where, type=str, **{key: str}).get(key)
+
+    field_path = f"{field_path}.path"
+    modifier_type = asked["path"].get("type")
+    if modifier_type not in ("ReplaceFullPath", "ReplacePrefixMatch"):
+        raise unexpected(field_path, "ReplaceFullPath or ReplacePrefixMatch", modifier_type)
+    key = f"r{modifier_type[1:]}"  # The value is in `replaceFullPath` or `replacePrefixMatch`.
+    text = fields_of(asked["path"], field_path, type=str, **{key: str}).get(key)
     if text is None or not re.fullmatch(r"(?:/(?!/)[^?#]*)?", text):
-        raise unexpected(f"{where}.{key}", "one `/` at the beginning, and no `?` or `#`", text)
+        raise unexpected(f"{field_path}.{key}", "one `/` at the beginning, and no `?` or `#`", text)
+
     path = quote(text, safe="/%!$&'()*+,;=:@", errors="replace")
-    filters.replaces_prefix = kind == "ReplacePrefixMatch"
+    filters.replaces_prefix = modifier_type == "ReplacePrefixMatch"
     filters.path = path.rstrip("/") if filters.replaces_prefix else path or "/"
-    accepted("rewrite", filters.path + "/{1}" * filters.replaces_prefix, where)
+    # Validate the path in the form that `Filters.routes` will give it.
+    suffix = "/{1}" if filters.replaces_prefix else ""
+    accepted("rewrite", filters.path + suffix, field_path)
 
 
-def _add_cors(filters: Filters, raw: object, where: str) -> None:
-    lists = {
+def _add_cors(filters: Filters, raw: object, field_path: str) -> None:
+    list_options = {
         "allowOrigins": "origins",
         "allowMethods": "methods",
         "allowHeaders": "headers",
         "exposeHeaders": "expose",
     }
-    asked = fields_of(raw, where, allowCredentials=bool, maxAge=int, **dict.fromkeys(lists, list))
-    credentials = asked.get("allowCredentials", False)
-    age_s = asked.get("maxAge", 5)
-    cors: Options = {option: asked.get(key, []) for key, option in lists.items()}
+    settings = fields_of(
+        raw, field_path, allowCredentials=bool, maxAge=int, **dict.fromkeys(list_options, list)
+    )
+    allows_credentials = settings.get("allowCredentials", False)
+    max_age_s = settings.get("maxAge", 5)  # This is the Gateway API's default.
+    cors: Options = {option: settings.get(key, []) for key, option in list_options.items()}
     # The Gateway API's `*` spans any number of labels, like meshlb's `**`: `https://*.example.com`
     # becomes `https://**.example.com`. A lone `*` stays, unless credentials are allowed: then
     # browsers require the response to name the origin, which a lone `**` does.
     cors["origins"] = [
-        each.replace("*", "**") if credentials or each != "*" else each
-        for each in map(str, cors["origins"])
+        origin.replace("*", "**") if allows_credentials or origin != "*" else origin
+        for origin in map(str, cors["origins"])
     ]
-    if credentials and "*" in cors["expose"]:
+    if allows_credentials and "*" in cors["expose"]:
         advice = "browsers ignore `*` together with allowCredentials; name the headers"
-        raise UnsupportedError(f"{where}.exposeHeaders", advice)
-    for key, option in lists.items():
-        for each in cors[option]:
-            accepted(f"cors.{option}", each, f"{where}.{key}")
-    cors["max_age"] = accepted("cors.max_age", f"{min(age_s, CORS_AGE_S_MAX)}s", f"{where}.maxAge")
-    filters.options["cors"] = cors | {"credentials": credentials, "exclusive": True}
+        raise UnsupportedError(f"{field_path}.exposeHeaders", advice)
+
+    for key, option in list_options.items():
+        for entry in cors[option]:
+            accepted(f"cors.{option}", entry, f"{field_path}.{key}")
+    cors["max_age"] = accepted(
+        "cors.max_age", f"{min(max_age_s, CORS_AGE_S_MAX)}s", f"{field_path}.maxAge"
+    )
+    # With `exclusive`, the pods cannot allow more than this filter does.
+    filters.options["cors"] = cors | {"credentials": allows_credentials, "exclusive": True}
 
 
 _READERS: Final[Mapping[str, tuple[str, Callable[[Filters, object, str], None]]]] = {
@@ -249,4 +302,4 @@ _READERS: Final[Mapping[str, tuple[str, Callable[[Filters, object, str], None]]]
     "URLRewrite": ("urlRewrite", _add_rewrite),
     "CORS": ("cors", _add_cors),
 }
-"""The filters that meshlb has, each with the field for its settings."""
+"""Maps each supported filter type to (the field with its settings, its translating function)."""

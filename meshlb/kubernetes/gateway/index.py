@@ -1,7 +1,13 @@
 """Caches the translations of Gateways and routes, and records which objects each has read.
 
-When a Service changes, for example, only the translations that looked it up become stale.
-`ingresses` fetches these with `stale`, and decides when to redo them.
+When a Service changes, for example, only the translations that looked it up become stale. The
+module `ingresses` fetches these with `stale`, and decides when to redo them. There are three steps:
+`read_gateways` reads the Gateways of a namespace, `attach` finds the listeners of a route (an
+HTTPRoute or a GRPCRoute), and `translate` translates its rules.
+
+A site holds the routing tables of one host. Its key consists of the host and a scope, which names a
+group of listeners that serve the same sites. An ACME solver is a temporary route that only answers
+a certificate challenge.
 """
 
 from collections import Counter
@@ -55,11 +61,14 @@ class GatewayIndex:
     """Keeps the translations of Gateways and routes. Its methods block.
 
     Attributes:
-        gateways: those of the controller's classes. It is replaced, so another thread may read it.
-        scopes: their listeners in use; see `scopes_of`.
-        attachments: where each route is to be served.
-        routes: the translations, which follow `attachments` once the limits have been checked.
-        sites_of: the keys of their sites.
+        gateways: the Gateways of this controller's classes. The mapping is replaced and never
+            modified, so another thread may read it.
+        scopes: the listeners that are in use, grouped by scope; see `scopes_of`.
+        attachments: the listeners and sites at which each route is to be served.
+        routes: the translation of each route. It is updated later than `attachments`, once the
+            limits of the route's namespace have been checked.
+        sites_of: relates each translated route to the keys of its sites. `sites_of.values` is
+            keyed by route, and `sites_of.keys` by site.
         relabelled: the namespaces whose labels may have changed; `ingresses` clears this set.
     """
 
@@ -68,37 +77,51 @@ class GatewayIndex:
         self._settings = settings
         self._home = ""
         if settings is not None:
-            own = settings.gateway_service or settings.status_service or settings.gateway or ""
-            self._home = own.partition("/")[0]
+            own_object = (
+                settings.gateway_service or settings.status_service or settings.gateway or ""
+            )
+            self._home = own_object.partition("/")[0]  # These settings are `NAMESPACE/NAME`.
         self._objects: dict[tuple[str, str], dict[str, Object]] = {}
+        """All objects, keyed by (kind, namespace) and then by name."""
         self.gateways: Mapping[Name, Gateway] = {}
         self.scopes: dict[str, Scope] = {}
         self.attachments: dict[ObjectId, Attachment] = {}
         self.routes: dict[ObjectId, GatewayRoute] = {}
         self.sites_of = Relation[ObjectId, str]()
         self.relabelled = set[str]()
+
+        # The objects that each step has looked up: by namespace for Gateways, otherwise by route.
         self._read_by_gateways = Relation[str, ObjectId]()
         self._read_by_parents = Relation[ObjectId, ObjectId]()
         self._read_by_rules = Relation[ObjectId, ObjectId]()
+
+        # The namespaces and routes for which a step has to be repeated.
         self._stale_namespaces = set[str]()
         self._stale_parents = set[ObjectId]()
         self._stale_rules = set[ObjectId]()
         self._stale_findings = set[ObjectId]()
+
         self._oldest: dict[str, tuple[str, Name]] = {}
+        """The cached results of `oldest_at`, by site key."""
         self._refusals: dict[str, Mapping[ObjectId, Fault]] = {}
+        """The routes that each site refuses, with the reasons, by site key."""
         self._notes: Mapping[ObjectId, list[str]] = {}
+        """The notes that were last passed to `findings`."""
         self._findings = GatewayFindings()
 
     @property
     def secrets(self) -> Iterator[Name]:
-        """The Secrets that Gateways name."""
+        """The Secrets that Gateways refer to."""
         return (name for kind, name in self._read_by_gateways.keys if kind == "Secret")
 
     @property
     def files(self) -> set[Path]:
-        """The files of these Secrets, and those with the CAs of policies."""
-        policies = (each for route in self.routes.values() for each in route.findings.policies)
-        return {*_certificates_of(self.gateways), *(each.file for each in policies if each.file)}
+        """The files in use: the certificates of Gateways, and the CA certificates of policies."""
+        policies = (policy for route in self.routes.values() for policy in route.findings.policies)
+        return {
+            *_certificates_of(self.gateways),
+            *(policy.file for policy in policies if policy.file),
+        }
 
     def put(self, changed: ObjectId, manifest: Object | None) -> None:
         """Store an object's new version (None if deleted), and mark its dependents as stale."""
@@ -106,38 +129,49 @@ class GatewayIndex:
         if kind == "Namespace":
             self.relabelled.add(name.name)
         elif kind in POLICY_KINDS:
-            services = services_of(name, manifest)
-            for each in services | services_of(name, Lookup(self._objects).get(kind, name)):
+            # A policy is also stored under `NAMESPACE/SERVICE` for each Service that it targets.
+            # Remove it from the Services that only its previous version targeted.
+            new_targets = services_of(name, manifest)
+            old_targets = services_of(name, Lookup(self._objects).get(kind, name))
+            for service in new_targets | old_targets:
                 self._put(
-                    ObjectId(kind, Name(each, name.name)), manifest if each in services else None
+                    ObjectId(kind, Name(service, name.name)),
+                    manifest if service in new_targets else None,
                 )
         self._put(changed, manifest)
 
     def _put(self, changed: ObjectId, manifest: Object | None) -> None:
         kind, (namespace, name) = changed
-        known = self._objects.setdefault((kind, namespace), {})
+        by_name = self._objects.setdefault((kind, namespace), {})
         if manifest is not None:
-            known[name] = manifest
+            by_name[name] = manifest
         else:
-            known.pop(name, None)
-            if not known:
+            by_name.pop(name, None)
+            if not by_name:
                 del self._objects[kind, namespace]
-        asked = changed, ObjectId(kind, Name(namespace, ""))
-        self._stale_namespaces.update(self._read_by_gateways.keys_of(asked))
-        self._stale_rules.update(self._read_by_rules.keys_of(asked))
+
+        # A step depends on the object if it has read it, or has listed its kind in the namespace.
+        dependencies = changed, ObjectId(kind, Name(namespace, ""))
+        self._stale_namespaces.update(self._read_by_gateways.keys_of(dependencies))
+        self._stale_rules.update(self._read_by_rules.keys_of(dependencies))
         if kind == "Gateway":
+            # If its listeners have changed, `read_gateways` will mark its routes as stale.
             self._stale_namespaces.add(namespace)
         elif kind in ROUTE_KINDS:
             self._stale_parents.add(changed)
         else:
-            self._stale_parents.update(self._read_by_parents.keys_of(asked))
+            self._stale_parents.update(self._read_by_parents.keys_of(dependencies))
 
     def stale(self) -> tuple[set[str], set[ObjectId], set[ObjectId]]:
-        """Return the stale arguments for (`read_gateways`, `attach`, `translate`)."""
+        """Return the work that has to be redone, as three sets.
+
+        These are the namespaces for `read_gateways`, the routes for `attach`, and the routes for
+        `translate`.
+        """
         return self._stale_namespaces, self._stale_parents, self._stale_rules
 
     def clear_stale(self) -> None:
-        """Forget the result of `stale`, once all of it is queued."""
+        """Forget the result of `stale`, once the caller has queued all of that work."""
         self._stale_namespaces, self._stale_parents, self._stale_rules = set(), set(), set()
 
     def read_gateways(
@@ -145,32 +179,58 @@ class GatewayIndex:
     ) -> set[str]:
         """Read the Gateways of a namespace, and return the keys of the sites that this changes."""
         lookup = Lookup(self._objects)
-        new = {}
+        new_gateways = {}
         if self._settings is not None and ("Gateway", namespace) in self._objects:
-            new = gateways_of(namespace, lookup, files, self._settings)
+            new_gateways = gateways_of(namespace, lookup, files, self._settings)
         self._read_by_gateways.relate(namespace, lookup.asked)
-        for path, secret in _certificates_of(new).items():
+        for path, secret in _certificates_of(new_gateways).items():
             checks.add(path, secret)
-        old = {name: each for name, each in self.gateways.items() if name.namespace == namespace}
-        gateways = updated(self.gateways, dict.fromkeys(old) | new)
-        for name in old.keys() | new.keys():
-            if name not in old or name not in new or old[name].listeners != new[name].listeners:
-                asked = [ObjectId("Gateway", name)]
-                self._stale_parents.update(self._read_by_parents.keys_of(asked))
-        was = scopes_of(old)
-        now = scopes_of({name: gateways[name] for name in new})
-        others = (each for each in self.scopes.items() if each[1].gateway.namespace != namespace)
-        changed = [
-            (n, each) for n, each in (*was.items(), *now.items()) if was.get(n) != now.get(n)
+
+        old_gateways = {
+            name: gateway for name, gateway in self.gateways.items() if name.namespace == namespace
+        }
+        # A value of None deletes a key, so the Gateways that have disappeared are dropped.
+        gateways = updated(self.gateways, dict.fromkeys(old_gateways) | new_gateways)
+        # If a Gateway's listeners have changed, its routes have to be attached again.
+        for name in old_gateways.keys() | new_gateways.keys():
+            if (
+                name not in old_gateways
+                or name not in new_gateways
+                or old_gateways[name].listeners != new_gateways[name].listeners
+            ):
+                dependencies = [ObjectId("Gateway", name)]
+                self._stale_parents.update(self._read_by_parents.keys_of(dependencies))
+
+        old_scopes = scopes_of(old_gateways)
+        new_scopes = scopes_of({name: gateways[name] for name in new_gateways})
+        other_scopes = (
+            (scope_name, scope)
+            for scope_name, scope in self.scopes.items()
+            if scope.gateway.namespace != namespace
+        )
+        changed_scopes = [
+            (scope_name, scope)
+            for scope_name, scope in (*old_scopes.items(), *new_scopes.items())
+            if old_scopes.get(scope_name) != new_scopes.get(scope_name)
         ]
-        keys = {site_key(name, host) for name, scope in changed for _, host in scope.listeners}
-        if names := dict(changed):
-            keys.update(key for key in self.sites_of.keys if split_key(key)[0] in names)
-        self.gateways, self.scopes = gateways, dict(others) | now
-        return keys
+
+        # A changed scope affects the sites of its old and new listeners, and those of its routes.
+        site_keys = {
+            site_key(scope_name, host)
+            for scope_name, scope in changed_scopes
+            for _, host in scope.listeners
+        }
+        if changed_by_name := dict(changed_scopes):
+            site_keys.update(
+                key for key in self.sites_of.keys if split_key(key)[0] in changed_by_name
+            )
+        self.gateways = gateways
+        self.scopes = dict(other_scopes) | new_scopes
+        return site_keys
 
     def attach(self, name: ObjectId) -> bool:
         """Attach a route to its parents, and return whether it has to be translated."""
+        # Use a separate `Lookup`, so that the route is not recorded as its own dependency.
         manifest = Lookup(self._objects).get(*name)
         lookup = Lookup(self._objects)
         old = self.attachments.get(name)
@@ -184,18 +244,23 @@ class GatewayIndex:
     def translate(self, name: ObjectId, hosts: HostTranslator, fault: Fault | None) -> set[str]:
         """Translate a route, or refuse it with `fault`; return the keys of its changed sites."""
         lookup = Lookup(self._objects, home=self._home)
-        new = None
+        translation = None
         if (attachment := self.attachments.get(name)) is not None:
             if attachment.parents and fault is None:
-                new = translate_route(name, attachment, lookup, hosts)
+                translation = translate_route(name, attachment, lookup, hosts)
             else:
-                found = RouteFindings(attachment.manifest, attachment.parents)
-                new = GatewayRoute(refused(found, fault) if fault else found)
+                # The route is refused, or is only for other controllers: it has just a status.
+                findings = RouteFindings(attachment.manifest, attachment.parents)
+                translation = GatewayRoute(refused(findings, fault) if fault else findings)
         self._read_by_rules.relate(name, lookup.asked)
-        return self._store(name, new)
+        return self._store(name, translation)
 
     def substitute(self, name: ObjectId) -> set[str]:
-        """Close a route that `translate` has failed on, unless its last translation is safe."""
+        """Install a fallback after a bug has interrupted `translate`; return the changed site keys.
+
+        The route's last translation stays if it has the same sites, and either the `spec` is
+        unchanged or the new one cannot keep clients out. Otherwise the route answers 503.
+        """
         old = self.routes.get(name)
         attachment = self.attachments[name]
         manifest = attachment.manifest
@@ -209,23 +274,30 @@ class GatewayIndex:
         return self._store(name, closed_route(name, attachment, fault))
 
     def sites_asked_by(self, name: ObjectId, manifest: Object | None = None) -> set[str]:
-        """Return the sites that a route has or may get, without relying on `attach`."""
+        """Return the keys of the sites that a route has or may get, without relying on `attach`.
+
+        The result is an estimate, for when the route has not been attached yet or a bug has
+        interrupted that. By default, `manifest` is the stored version of the route.
+        """
         keys = set(self.sites_of.values.get(name, ()))
         lookup = Lookup(self._objects)
         spec = (manifest or lookup.get(*name) or {}).get("spec", {})
-        with suppress(AttributeError, TypeError):  # Its form is unknown, so it names no site.
+        with suppress(AttributeError, TypeError):  # A malformed route names no further site.
             parents = {
-                Name(each.get("namespace") or name.name.namespace, each.get("name"))
-                for each in spec.get("parentRefs") or ()
+                Name(reference.get("namespace") or name.name.namespace, reference.get("name"))
+                for reference in spec.get("parentRefs") or ()
             }
-            hosts = [host_of(each) for each in spec.get("hostnames") or [""]]
+            hosts = [host_of(hostname) for hostname in spec.get("hostnames") or [""]]
             for scope, (gateway, listeners) in self.scopes.items():
-                for each in listeners.values() if gateway in parents else ():
-                    if admits(each, gateway, name.name.namespace, lookup):
-                        keys.update(site_key(scope, host) for host in shared_hosts(each, hosts))
+                if gateway not in parents:
+                    continue
+                for listener in listeners.values():
+                    if admits(listener, gateway, name.name.namespace, lookup):
+                        keys.update(site_key(scope, host) for host in shared_hosts(listener, hosts))
         return keys
 
     def _store(self, name: ObjectId, new: GatewayRoute | None) -> set[str]:
+        """Store a route's translation (None removes it); return the keys of the changed sites."""
         old = self.routes.get(name)
         keys = set() if new == old else self.sites_of.relate(name, new.sites.keys() if new else ())
         if new is None:
@@ -238,29 +310,40 @@ class GatewayIndex:
         return keys
 
     def age(self, name: ObjectId) -> tuple[str, Name]:
-        """Return when a translated route was created, and its name."""
+        """Return a translated route's (creation time, name), which sorts the oldest route first."""
         return self.routes[name].findings.manifest["created"], name.name
 
     def oldest_at(self, key: str) -> tuple[str, Name] | None:
-        """Return the `age` of a site's oldest route; cached, as hosts below a wildcard need it."""
-        if key not in self._oldest and (names := self.claiming(key)):
-            self._oldest[key] = min(map(self.age, names))
+        """Return the `age` of a site's oldest route, other than ACME solvers; None if it has none.
+
+        The result is cached, because each host below a wildcard needs that of the wildcard.
+        """
+        if key not in self._oldest and (route_ids := self.claiming(key)):
+            self._oldest[key] = min(map(self.age, route_ids))
         return self._oldest.get(key)
 
     def claiming(self, key: str) -> list[ObjectId]:
-        """Return the routes that ask for more than ACME challenges at a site."""
-        return [each for each in self.sites_of.keys.get(key, ()) if not self.routes[each].is_solver]
+        """Return the routes at a site that are not just ACME solvers."""
+        return [
+            route_id
+            for route_id in self.sites_of.keys.get(key, ())
+            if not self.routes[route_id].is_solver
+        ]
 
     def routes_at(self, key: str) -> dict[ObjectId, GatewayRoute]:
-        """Return the routes that ask for a site, the oldest one first."""
-        names = self.sites_of.keys.get(key, ())
-        ordered = sorted(names, key=lambda each: (self.age(each)[0], str(each.name), each.kind))
-        return {name: self.routes[name] for name in ordered}
+        """Return the routes that are attached at a site, the oldest one first."""
+        route_ids = self.sites_of.keys.get(key, ())
+        # Routes that were created at the same time are ordered by name, and then by kind.
+        oldest_first = sorted(
+            route_ids,
+            key=lambda route_id: (self.age(route_id)[0], str(route_id.name), route_id.kind),
+        )
+        return {route_id: self.routes[route_id] for route_id in oldest_first}
 
     def excluding(self, key: str, namespace: str, *, has_tls: bool) -> GatewayListener | None:
-        """Return the listener of a site, if its `allowedRoutes` exclude a namespace."""
-        name, host = split_key(key)
-        if (scope := self.scopes.get(name)) is None:
+        """Return the listener of a site if its `allowedRoutes` exclude `namespace`; else None."""
+        scope_name, host = split_key(key)
+        if (scope := self.scopes.get(scope_name)) is None:
             return None
         listener = scope.listener_of(host_of(host), has_tls=has_tls)
         if listener is None or admits(listener, scope.gateway, namespace, Lookup(self._objects)):
@@ -268,77 +351,129 @@ class GatewayIndex:
         return listener
 
     def why_reserved(self, key: str, namespace: str) -> str:
-        """Return why `allowedRoutes` reserve a site against `namespace`; empty if they do not."""
-        name, hostname = split_key(key)
-        if name not in self.scopes or not self.scopes[name].is_restricted:
+        """Return why objects in `namespace` may not use a site; empty if they may.
+
+        A site is reserved if its listener excludes that namespace in `allowedRoutes`, and has
+        routes for the site's host. This keeps an Ingress from taking their requests.
+        """
+        scope_name, hostname = split_key(key)
+        if scope_name not in self.scopes or not self.scopes[scope_name].is_restricted:
             return ""
+
         host = host_of(hostname)
-        if "*" in host.removeprefix("**"):  # An alias such as `www.*` comes before wildcards.
-            ending = host.rpartition("*")[2]
-            wide = sorted(
-                e for e in self.sites_of.keys if e.startswith("**.") and e.endswith(ending)
+        # An Ingress alias with a pattern, such as `www.*`, is matched before the wildcards of
+        # routes. So it is refused if any wildcard with the same suffix is reserved.
+        if "*" in host.removeprefix("**"):
+            suffix = host.rpartition("*")[2]
+            wildcards = sorted(
+                other
+                for other in self.sites_of.keys
+                if other.startswith("**.") and other.endswith(suffix)
             )
-            reasons = (self.why_reserved(each, namespace) for each in wide)
+            reasons = (self.why_reserved(wildcard, namespace) for wildcard in wildcards)
             if reason := next(filter(None, reasons), ""):
                 return reason
+
         for has_tls in (False, True):
             if (listener := self.excluding(key, namespace, has_tls=has_tls)) is None:
                 continue
-            # A catch-all route at a listener without a host must not shut out all Ingress objects.
+            # Routes for wildcards reserve the host too, but only if the listener has a `hostname`:
+            # a catch-all route at a listener without one must not shut out all Ingress objects.
             widest = host_of(listener.hostname) if listener.hostname else host
-            keys = (site_key(name, e) for e in (host, *wider_hosts(host)) if covers(widest, e))
-            sides = (self.routes[n].sites[k] for k in keys for n in self.claiming(k))
-            if any(has_tls in each for each in sides):
+            covering_keys = (
+                site_key(scope_name, pattern)
+                for pattern in (host, *wider_hosts(host))
+                if covers(widest, pattern)
+            )
+            ports_of_routes = (
+                self.routes[route_id].sites[covering_key]
+                for covering_key in covering_keys
+                for route_id in self.claiming(covering_key)
+            )
+            if any(has_tls in port_by_tls for port_by_tls in ports_of_routes):
+                gateway = self.scopes[scope_name].gateway
                 return (
-                    f"the listener {listener.name} of the Gateway {self.scopes[name].gateway} has"
+                    f"the listener {listener.name} of the Gateway {gateway} has"
                     f" routes for {hostname or 'any host'}, and does not allow the namespace"
                     f" {namespace}; use another host, or ask its owner to change `allowedRoutes`"
                 )
         return ""
 
     def refuse(self, key: str, refusals: Mapping[ObjectId, Fault]) -> None:
-        """Record which routes are not served at a site, in place of the earlier ones."""
+        """Record which routes are not served at a site and why, replacing its earlier refusals."""
         self._stale_findings.update(self._refusals.pop(key, ()), refusals)
         if refusals:
             self._refusals[key] = refusals
 
     def findings(self, notes: Mapping[ObjectId, list[str]]) -> GatewayFindings:
-        """Return what became of all objects; `notes` are those about shared hosts and pools."""
+        """Return the outcome for all objects, recomputing only that of the routes that changed.
+
+        `notes` has the warnings about hosts and pools that a route shares with other objects.
+        """
         old = self._findings
         stale = self._stale_findings
-        stale.update(n for n in (*notes, *self._notes) if notes.get(n) != self._notes.get(n))
+        stale.update(
+            route_id
+            for route_id in (*notes, *self._notes)
+            if notes.get(route_id) != self._notes.get(route_id)
+        )
         self._notes = notes
-        routes = updated(old.routes, {name: self._findings_of(name) for name in stale})
+
+        routes = updated(old.routes, {route_id: self._findings_of(route_id) for route_id in stale})
         if routes is not old.routes or self.gateways is not old.gateways:
-            attached = Counter(old.attached)
-            for name in stale:
-                attached.subtract(_listeners_of(old.routes.get(name)))
-                attached.update(_listeners_of(routes.get(name)))
-            self._findings = GatewayFindings(self.gateways, routes, +attached)
+            attached_counts = Counter(old.attached)
+            for route_id in stale:
+                attached_counts.subtract(_listeners_of(old.routes.get(route_id)))
+                attached_counts.update(_listeners_of(routes.get(route_id)))
+            # The unary plus drops the counts that have fallen to zero.
+            self._findings = GatewayFindings(self.gateways, routes, +attached_counts)
         stale.clear()
         return self._findings
 
     def _findings_of(self, name: ObjectId) -> RouteFindings | None:
-        """Return a route's findings. A parent refuses the route if all its hosts are refused."""
+        """Return a route's findings, including refusals at its sites; None if the route is gone.
+
+        A Gateway refuses the route if all of the route's hosts there are refused. If only some of
+        them are, these refusals become notes.
+        """
         if (route := self.routes.get(name)) is None:
             return None
-        faults: dict[Name, list[Fault | None]] = {}
+
+        # For each Gateway, one entry for each of the route's sites: its refusal, or None.
+        site_faults: dict[Name, list[Fault | None]] = {}
         for key in sorted(route.sites):
             if scope := self.scopes.get(split_key(key)[0]):
-                faults.setdefault(scope.gateway, []).append(self._refusals.get(key, {}).get(name))
-        whole = {gateway: listed[0] for gateway, listed in faults.items() if all(listed)}
-        partly = (e.message for g, listed in faults.items() for e in listed if e and g not in whole)
-        found = route.findings
-        parents = (replace(e, refused=e.refused or whole.get(e.gateway)) for e in found.parents)
-        notes = dict.fromkeys((*found.notes, *partly, *self._notes.get(name, ())))
-        return replace(found, parents=tuple(parents), notes=tuple(notes))
+                site_faults.setdefault(scope.gateway, []).append(
+                    self._refusals.get(key, {}).get(name)
+                )
+        gateway_refusals = {
+            gateway: faults[0] for gateway, faults in site_faults.items() if all(faults)
+        }
+        refusal_notes = (
+            fault.message
+            for gateway, faults in site_faults.items()
+            for fault in faults
+            if fault and gateway not in gateway_refusals
+        )
+
+        findings = route.findings
+        parents = (
+            replace(parent, refused=parent.refused or gateway_refusals.get(parent.gateway))
+            for parent in findings.parents
+        )
+        notes = dict.fromkeys((*findings.notes, *refusal_notes, *self._notes.get(name, ())))
+        return replace(findings, parents=tuple(parents), notes=tuple(notes))
 
 
-def _listeners_of(found: RouteFindings | None) -> set[tuple[Name, str]]:
-    parents = (each for each in found.parents if not each.refused) if found else ()
-    return {(each.gateway, listener) for each in parents for listener in each.listeners}
+def _listeners_of(findings: RouteFindings | None) -> set[tuple[Name, str]]:
+    """Return (Gateway, listener name) for each listener that has accepted a route."""
+    parents = (parent for parent in findings.parents if not parent.refused) if findings else ()
+    return {(parent.gateway, listener) for parent in parents for listener in parent.listeners}
 
 
 def _certificates_of(gateways: Mapping[Name, Gateway]) -> dict[Path, Name]:
-    listeners = (each for gateway in gateways.values() for each in gateway.listeners)
-    return {path: name for each in listeners for path, name in each.certificates.items()}
+    """Map each certificate file of `gateways` to the Secret that it was made from."""
+    listeners = (listener for gateway in gateways.values() for listener in gateway.listeners)
+    return {
+        path: secret for listener in listeners for path, secret in listener.certificates.items()
+    }

@@ -1,5 +1,9 @@
 """Reads Gateways: which of their listeners are served, with which certificates, and where.
 
+The Gateway that the setting `kubernetes.gateway` names is the shared one: it uses the listeners in
+the node's configuration file, and so has the same address as the Ingress objects. Every other
+Gateway gets a Service of its own, which forwards its ports to ports on meshlb's nodes.
+
 An unsupported field is refused and not ignored, because it may be meant to keep clients out.
 """
 
@@ -30,8 +34,10 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.kubernetes.secret_files import SecretFiles
 
 GATEWAY_PORTS_MAX: Final = 8
-"""The most ports of one Gateway, as each costs sockets in all processes. Further ones are
-refused."""
+"""The most ports that one Gateway may have; listeners on further ports are refused.
+
+Each port costs sockets in all of a node's processes.
+"""
 
 _CHECKS_KEPT: Final = 4_096
 _HOSTNAME: Final = re.compile(r"(?:\*\.)?[a-z0-9-]{1,63}(?:\.[a-z0-9-]{1,63}){0,126}")
@@ -48,34 +54,43 @@ def class_fault(manifest: Object) -> Fault | None:
 def gateways_of(
     namespace: str, lookup: Lookup, files: SecretFiles, settings: KubernetesSettings
 ) -> dict[Name, Gateway]:
-    """Return the Gateways of a namespace that are for this controller.
+    """Read the Gateways of a namespace whose class belongs to this controller.
 
     Raises:
         OSError: the file for a Secret cannot be written.
     """
     readers = []
     for name, manifest in lookup.all("Gateway", namespace).items():
-        its_class = lookup.get(
+        gateway_class = lookup.get(
             "GatewayClass", Name("", manifest["spec"].get("gatewayClassName", ""))
         )
-        if its_class and its_class["spec"].get("controllerName", "") == settings.gateway_controller:
+        if (
+            gateway_class
+            and gateway_class["spec"].get("controllerName", "") == settings.gateway_controller
+        ):
             reader = _GatewayReader(Name(namespace, name), manifest, lookup, files, settings)
-            readers.append((reader, class_fault(its_class) or _gateway_fault(manifest["spec"])))
-    found = {}
-    room = settings.gateways_per_namespace
-    for reader, fault in sorted(readers, key=lambda each: each[0].rank):
-        room -= not reader.is_shared
-        lack = None if reader.is_shared else _lack_of_address(settings, has_room=room >= 0)
-        found[reader.name] = reader.read(fault or lack)
-    return found
+            readers.append((reader, class_fault(gateway_class) or _gateway_fault(manifest["spec"])))
+
+    gateways = {}
+    # Each Gateway that needs an address of its own counts towards the namespace's quota.
+    quota_left = settings.gateways_per_namespace
+    for reader, fault in sorted(readers, key=lambda reader_and_fault: reader_and_fault[0].rank):
+        address_fault = None
+        if not reader.is_shared:
+            quota_left -= 1
+            address_fault = _lack_of_address(settings, has_room=quota_left >= 0)
+        gateways[reader.name] = reader.read(fault or address_fault)
+    return gateways
 
 
 class _GatewayReader:
     """Reads one Gateway.
 
     Attributes:
-        is_shared: it is `kubernetes.gateway`, which uses the listeners of the node's file.
-        rank: its sort key for `gateways_per_namespace`: those with a Service first, then by age.
+        is_shared: whether it is the Gateway named by `kubernetes.gateway`, which uses the
+            listeners in the node's configuration file.
+        rank: its position in the competition for `gateways_per_namespace`. Gateways that already
+            have a Service come first, and then the oldest.
     """
 
     def __init__(
@@ -92,81 +107,105 @@ class _GatewayReader:
         self._files = files
         self._settings = settings
         self.is_shared = str(name) == settings.gateway
-        front = (self.is_shared and settings.status_service) or settings.gateway_service
-        self._front = Name(*(front or "/").split("/"))
-        if front and not self.is_shared:
+
+        # Find the Service through which clients reach the Gateway. The shared Gateway uses a
+        # configured Service itself; each other Gateway has a copy of `gateway_service`.
+        configured = (self.is_shared and settings.status_service) or settings.gateway_service
+        self._front = Name(*(configured or "/").split("/"))  # The name is empty if there is none.
+        if configured and not self.is_shared:
             self._front = service_name(self._front, name, manifest["uid"])
-        self._service = lookup.get("Service", self._front) if front else None
+        self._service = lookup.get("Service", self._front) if configured else None
         self.rank = self._service is None, manifest["created"], name
 
     def read(self, refusal: Fault | None) -> Gateway:
         """Return the Gateway, which serves nothing if there is a `refusal`."""
-        listed = self._manifest["spec"].get("listeners") or ()
-        listeners = [self._listener(each, reads_secrets=refusal is None) for each in listed]
+        raw_listeners = self._manifest["spec"].get("listeners") or ()
+        listeners = [self._listener(raw, reads_secrets=refusal is None) for raw in raw_listeners]
         listeners = self._within_ports(_without_conflicts(listeners))
-        accepted = [each for each in listeners if "Accepted" not in each.faults]
+        # `faults` has the conditions that are not met, so these are the accepted listeners.
+        accepted = [listener for listener in listeners if "Accepted" not in listener.faults]
         if refusal is None and not accepted:
             refusal = Fault("ListenersNotValid", "no listener is accepted; see their conditions")
         if refusal is not None:
-            idle = Fault("Invalid", refusal.message)
-            unserved = tuple(_with_faults(each, Programmed=idle) for each in listeners)
-            return Gateway(self._manifest, unserved, {"Accepted": refusal, "Programmed": idle})
+            not_programmed = Fault("Invalid", refusal.message)
+            unserved = tuple(
+                _with_faults(listener, Programmed=not_programmed) for listener in listeners
+            )
+            return Gateway(
+                self._manifest, unserved, {"Accepted": refusal, "Programmed": not_programmed}
+            )
+
         ports = {} if self.is_shared else self._ports(accepted)
-        placed = tuple(self._placed(each, ports) for each in listeners)
+        scoped = tuple(self._placed(listener, ports) for listener in listeners)
         addresses = self._addresses()
         fault = self._why_unreachable(ports, addresses)
-        if all(each.scope is None for each in placed):
+        if all(listener.scope is None for listener in scoped):
             fault = Fault("Invalid", "no listener can be served; see their conditions")
         return Gateway(
-            self._manifest, placed, {"Programmed": fault} if fault else {}, addresses, ports
+            self._manifest, scoped, {"Programmed": fault} if fault else {}, addresses, ports
         )
 
-    def _listener(self, given: Object, *, reads_secrets: bool) -> GatewayListener:
-        allowed = given.get("allowedRoutes") or {}
-        protocol = given.get("protocol")
-        asked = [(e.get("group", GROUP), e.get("kind")) for e in allowed.get("kinds") or ()]
-        known = ROUTE_KINDS if protocol in ("HTTP", "HTTPS") else ()
-        made = GatewayListener(
-            name=given.get("name", ""),
-            port=given.get("port", 0),
+    def _listener(self, raw: Object, *, reads_secrets: bool) -> GatewayListener:
+        """Read one entry of `listeners`; with `reads_secrets`, also its certificates."""
+        allowed_routes = raw.get("allowedRoutes") or {}
+        protocol = raw.get("protocol")
+        requested_kinds = [
+            (entry.get("group", GROUP), entry.get("kind"))
+            for entry in allowed_routes.get("kinds") or ()
+        ]
+        supported_kinds = ROUTE_KINDS if protocol in ("HTTP", "HTTPS") else ()
+        listener = GatewayListener(
+            name=raw.get("name", ""),
+            port=raw.get("port", 0),
             has_tls=protocol == "HTTPS",
-            hostname=given.get("hostname") or "",
-            kinds=tuple(kind for kind in known if not asked or (GROUP, kind) in asked),
-            namespaces=allowed.get("namespaces") or {},
+            hostname=raw.get("hostname") or "",
+            kinds=tuple(
+                kind
+                for kind in supported_kinds
+                if not requested_kinds or (GROUP, kind) in requested_kinds
+            ),
+            namespaces=allowed_routes.get("namespaces") or {},
         )
-        if len(made.kinds) < len(set(asked)):
+
+        if len(listener.kinds) < len(set(requested_kinds)):  # Some requested kind is not supported.
             expected = "expected only HTTPRoute and GRPCRoute in `allowedRoutes.kinds`"
-            made = _with_faults(made, ResolvedRefs=Fault("InvalidRouteKinds", expected))
-        if fault := _listener_fault(given, self._manifest["spec"]):
-            return _with_faults(made, Accepted=fault)
-        if made.has_tls and reads_secrets:
-            references = (given.get("tls") or {}).get("certificateRefs") or ()
-            return self._with_certificates(made, references)
-        return made
+            listener = _with_faults(listener, ResolvedRefs=Fault("InvalidRouteKinds", expected))
+        if fault := _listener_fault(raw, self._manifest["spec"]):
+            return _with_faults(listener, Accepted=fault)
+        if listener.has_tls and reads_secrets:
+            references = (raw.get("tls") or {}).get("certificateRefs") or ()
+            return self._with_certificates(listener, references)
+        return listener
 
     def _with_certificates(
         self, listener: GatewayListener, references: Sequence[Object]
     ) -> GatewayListener:
         """Add the usable certificates, so that a faulty Secret affects only its own domains."""
-        found = {}
+        secret_by_file = {}
         faults = []
         if not 0 < len(references) <= CANDIDATES_MAX:
             expected = f"expected 1 to {CANDIDATES_MAX} Secrets in `tls.certificateRefs`"
             faults.append(
                 Fault("InvalidCertificateRef", f"{expected}, but found {len(references)}")
             )
-        for each in references[:CANDIDATES_MAX]:
-            secret = Name(each.get("namespace") or self.name.namespace, each.get("name", ""))
-            if isinstance(file := self._certificate(each, secret), Fault):
-                faults.append(file)
+
+        for reference in references[:CANDIDATES_MAX]:
+            secret = Name(
+                reference.get("namespace") or self.name.namespace, reference.get("name", "")
+            )
+            file_or_fault = self._certificate(reference, secret)
+            if isinstance(file_or_fault, Fault):
+                faults.append(file_or_fault)
             else:
-                found[file] = secret
+                secret_by_file[file_or_fault] = secret
+
         if faults:
-            message = "; ".join(each.message for each in faults)
+            message = "; ".join(fault.message for fault in faults)
             listener = _with_faults(listener, ResolvedRefs=Fault(faults[0].reason, message))
-        return replace(listener, certificates=found)
+        return replace(listener, certificates=secret_by_file)
 
     def _certificate(self, reference: Object, secret: Name) -> Path | Fault:
+        """Return the file with a Secret's certificate and key, or why it cannot be used."""
         if reference.get("group") or reference.get("kind", "Secret") != "Secret":
             message = f"expected a Secret, but {secret} has another `kind` or `group`"
             return Fault("InvalidCertificateRef", message)
@@ -182,35 +221,61 @@ class _GatewayReader:
 
     def _within_ports(self, listeners: Sequence[GatewayListener]) -> list[GatewayListener]:
         """Return `listeners`, with those beyond the limit on ports marked as refused."""
-        accepted = [each for each in listeners if "Accepted" not in each.faults]
+        accepted = [listener for listener in listeners if "Accepted" not in listener.faults]
         if self.is_shared:
-            ports = list({each.has_tls: each.port for each in reversed(accepted)}.values())
+            # The list is reversed so that the first port of each protocol wins.
+            port_by_tls = {listener.has_tls: listener.port for listener in reversed(accepted)}
+            ports = list(port_by_tls.values())
             limit = "one port for HTTP and one for HTTPS at the address of the Ingress objects"
         else:
-            ports = list(dict.fromkeys(each.port for each in accepted))[:GATEWAY_PORTS_MAX]
+            ports = list(dict.fromkeys(listener.port for listener in accepted))[:GATEWAY_PORTS_MAX]
             limit = f"{GATEWAY_PORTS_MAX} ports"
         fault = Fault("PortUnavailable", f"expected at most {limit}; use another Gateway")
-        return [e if e.port in ports else _with_faults(e, Accepted=fault) for e in listeners]
+        return [
+            listener if listener.port in ports else _with_faults(listener, Accepted=fault)
+            for listener in listeners
+        ]
 
     def _ports(self, accepted: Sequence[GatewayListener]) -> dict[int, int | None]:
-        """Return `Gateway.ports`. A port to which two Services lead is used for neither."""
+        """Map each listener's port to its `targetPort` in the Gateway's Service, or to None.
+
+        A target port to which the Services of two Gateways lead is used for neither of them.
+        """
         services = self._lookup.all("Service", self._front.namespace).values()
-        uses = Counter(
-            p for each in services if "gateway" in each for p in each["targets"].values()
+        # A trimmed Service has the key "gateway" if it was made for a Gateway. Its "targets" map
+        # each of its ports, as a string, to the `targetPort`.
+        use_counts = Counter(
+            target
+            for service in services
+            if "gateway" in service
+            for target in service["targets"].values()
         )
         targets = self._service["targets"] if self._service and "gateway" in self._service else {}
-        own = {port: to for port, to in targets.items() if isinstance(to, int) and uses[to] == 1}
-        return {each.port: own.get(str(each.port)) for each in accepted}
+        exclusive_targets = {
+            port: target
+            for port, target in targets.items()
+            if isinstance(target, int) and use_counts[target] == 1
+        }
+        return {listener.port: exclusive_targets.get(str(listener.port)) for listener in accepted}
 
-    def _placed(self, each: GatewayListener, ports: Mapping[int, int | None]) -> GatewayListener:
-        """Return a listener with its scope, or with the reason why it has none."""
-        if "Accepted" in each.faults or (each.has_tls and not each.certificates):
-            fault = each.faults.get("Accepted") or each.faults["ResolvedRefs"]
-            return _with_faults(each, Programmed=Fault("Invalid", fault.message))
+    def _placed(
+        self, listener: GatewayListener, ports: Mapping[int, int | None]
+    ) -> GatewayListener:
+        """Return a listener with its scope, or with the fault that keeps it from being served.
+
+        The scope names the set of hosts that are served at the listener's port.
+        """
+        if "Accepted" in listener.faults or (listener.has_tls and not listener.certificates):
+            fault = listener.faults.get("Accepted") or listener.faults["ResolvedRefs"]
+            return _with_faults(listener, Programmed=Fault("Invalid", fault.message))
         if self.is_shared:
-            return replace(each, scope="")
-        each = replace(each, scope=shortened(f"{self.name.namespace}_{self.name.name}_{each.port}"))
-        return each if ports[each.port] else _with_faults(each, Programmed=self._pending)
+            return replace(listener, scope="")  # This is the scope of the configured listeners.
+        listener = replace(
+            listener, scope=shortened(f"{self.name.namespace}_{self.name.name}_{listener.port}")
+        )
+        return (
+            listener if ports[listener.port] else _with_faults(listener, Programmed=self._pending)
+        )
 
     @property
     def _pending(self) -> Fault:
@@ -218,11 +283,13 @@ class _GatewayReader:
         return Fault("Pending", f"waiting for a port in the Service {self._front}; {advice}")
 
     def _addresses(self) -> tuple[str, ...]:
-        if self.is_shared and (given := self._settings.status_addresses):
-            return tuple(sorted({str(as_ip(each) or each.lower()) for each in given}))
+        """Return the addresses at which clients reach the Gateway, for its status."""
+        if self.is_shared and (configured := self._settings.status_addresses):
+            return tuple(sorted({str(as_ip(address) or address.lower()) for address in configured}))
         service = self._service or {}
-        inner = "" if service.get("has_load_balancer") else service.get("cluster_ip")
-        return tuple(service.get("addresses") or filter(None, [inner]))
+        # While a load balancer has no address yet, the cluster IP is not reported in its place.
+        fallback_ip = "" if service.get("has_load_balancer") else service.get("cluster_ip")
+        return tuple(service.get("addresses") or filter(None, [fallback_ip]))
 
     def _why_unreachable(
         self, ports: Mapping[int, int | None], addresses: Sequence[str]
@@ -235,7 +302,7 @@ class _GatewayReader:
 
 
 def _lack_of_address(settings: KubernetesSettings, *, has_room: bool) -> Fault | None:
-    """Return why a Gateway cannot get a Service of its own."""
+    """Return why a Gateway cannot get a Service, and so an address, of its own; None if it can."""
     if settings.gateway_service is None:
         return Fault("Invalid", "a Gateway with its own address needs `kubernetes.gateway_service`")
     if not settings.gateways_per_namespace:
@@ -251,36 +318,56 @@ def _lack_of_address(settings: KubernetesSettings, *, has_room: bool) -> Fault |
 
 
 def _gateway_fault(spec: Object) -> Fault | None:
-    if any(each.get("value") for each in spec.get("addresses") or ()):
+    """Return the fault for the first unsupported field in a Gateway's `spec`, or None."""
+    if any(address.get("value") for address in spec.get("addresses") or ()):
         return _unsupported("UnsupportedAddress", "addresses")
     for key, value in (spec.get("infrastructure") or {}).items():
         if value:
             return _unsupported("InvalidParameters", f"infrastructure.{key}")
-    rest = {**spec, **{f"tls.{key}": value for key, value in (spec.get("tls") or {}).items()}}
-    known = "gatewayClassName", "listeners", "addresses", "infrastructure", "tls", "tls.frontend"
-    for key, value in rest.items():
-        if value and key not in known and value not in ("None", {"namespaces": {"from": "None"}}):
+
+    # Any other field is refused, unless its value switches its feature off. `tls.frontend` is
+    # left to `_listener_fault`, which refuses only the HTTPS listeners for it.
+    fields = {**spec, **{f"tls.{key}": value for key, value in (spec.get("tls") or {}).items()}}
+    known_fields = (
+        "gatewayClassName",
+        "listeners",
+        "addresses",
+        "infrastructure",
+        "tls",
+        "tls.frontend",
+    )
+    for key, value in fields.items():
+        if (
+            value
+            and key not in known_fields
+            and value not in ("None", {"namespaces": {"from": "None"}})
+        ):
             return _unsupported("Invalid", key)
     return None
 
 
-def _listener_fault(given: Object, spec: Object) -> Fault | None:
-    protocol = given.get("protocol")
-    tls = given.get("tls") or {}
-    hostname = given.get("hostname")
+def _listener_fault(listener: Object, spec: Object) -> Fault | None:
+    """Return why a listener of the Gateway with this `spec` is not accepted; None if it is."""
+    protocol = listener.get("protocol")
+    tls = listener.get("tls") or {}
+    hostname = listener.get("hostname")
     if protocol not in ("HTTP", "HTTPS"):
         return Fault("UnsupportedProtocol", f"expected HTTP or HTTPS, but found {protocol}")
-    if given.get("port", 0) not in range(1, 65_536):
+    if listener.get("port", 0) not in range(1, 65_536):
         return Fault("PortUnavailable", "expected a port from 1 to 65535")
     if hostname and not _HOSTNAME.fullmatch(hostname):
         return Fault("UnsupportedValue", f"expected a name in DNS, but found {hostname}")
     if tls and (protocol, tls.get("mode") or "Terminate") != ("HTTPS", "Terminate"):
         return Fault("UnsupportedValue", "expected `tls` only with HTTPS and the mode Terminate")
-    lacking = [key for key in given if given[key] and key not in _LISTENER_KEYS]
-    lacking += [f"tls.{key}" for key in tls if tls[key] and key not in ("mode", "certificateRefs")]
+
+    unsupported = [key for key in listener if listener[key] and key not in _LISTENER_KEYS]
+    unsupported += [
+        f"tls.{key}" for key in tls if tls[key] and key not in ("mode", "certificateRefs")
+    ]
     if protocol == "HTTPS" and (spec.get("tls") or {}).get("frontend"):
-        lacking.append("spec.tls.frontend")
-    return _unsupported("UnsupportedValue", lacking[0]) if lacking else None
+        # This field asks for client certificates, so ignoring it would let any client in.
+        unsupported.append("spec.tls.frontend")
+    return _unsupported("UnsupportedValue", unsupported[0]) if unsupported else None
 
 
 def _unsupported(reason: str, key: str) -> Fault:
@@ -289,30 +376,40 @@ def _unsupported(reason: str, key: str) -> Fault:
 
 def _without_conflicts(listeners: Sequence[GatewayListener]) -> list[GatewayListener]:
     """Refuse all listeners that clients could not tell apart, as the API allows no winner."""
-    accepted = [each for each in listeners if "Accepted" not in each.faults]
-    protocols = {(each.port, each.has_tls) for each in accepted}
-    hosts = Counter((each.port, each.hostname) for each in accepted)
+    accepted = [listener for listener in listeners if "Accepted" not in listener.faults]
+    port_protocols = {(listener.port, listener.has_tls) for listener in accepted}
+    host_counts = Counter((listener.port, listener.hostname) for listener in accepted)
 
-    def checked(each: GatewayListener) -> GatewayListener:
-        if (each.port, not each.has_tls) in protocols:
-            fault = Fault("ProtocolConflict", f"port {each.port} has both HTTP and HTTPS")
-        elif hosts[each.port, each.hostname] > 1:
-            fault = Fault("HostnameConflict", f"port {each.port} has this hostname twice")
+    def check_conflicts(listener: GatewayListener) -> GatewayListener:
+        if (listener.port, not listener.has_tls) in port_protocols:
+            fault = Fault("ProtocolConflict", f"port {listener.port} has both HTTP and HTTPS")
+        elif host_counts[listener.port, listener.hostname] > 1:
+            fault = Fault("HostnameConflict", f"port {listener.port} has this hostname twice")
         else:
-            return each
-        return _with_faults(each, Accepted=fault, Conflicted=fault)
+            return listener
+        return _with_faults(listener, Accepted=fault, Conflicted=fault)
 
-    return [each if "Accepted" in each.faults else checked(each) for each in listeners]
+    return [
+        listener if "Accepted" in listener.faults else check_conflicts(listener)
+        for listener in listeners
+    ]
 
 
 def _with_faults(listener: GatewayListener, **faults: Fault) -> GatewayListener:
-    """Return `listener` with further faults; each condition keeps its first one."""
+    """Return `listener` with further faults, each passed under the type of its condition.
+
+    A condition that already has a fault keeps it.
+    """
     return replace(listener, faults={**faults, **listener.faults})
 
 
 @lru_cache(_CHECKS_KEPT)
 def _certificate_fault(path: Path, secret: Name) -> str:
-    """Return why a file is unusable, or "". Caching is safe: its name has a hash of its content."""
+    """Return why a certificate file is unusable; empty if it is usable.
+
+    Caching the result is safe, because the file's name contains a hash of its content.
+    """
     checks = CertificateChecks()
     checks.add(path, secret)
-    return checks.faults[path] if list(checks.check(1)) else ""
+    faulty_secrets = list(checks.check(1))
+    return checks.faults[path] if faulty_secrets else ""

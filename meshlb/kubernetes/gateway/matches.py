@@ -1,12 +1,14 @@
-"""Translates one of the `matches` of a rule into the conditions of a route, and its precedence.
+"""Translates one of a rule's `matches` into the conditions and the precedence of a meshlb route.
 
-A condition that cannot be translated is widened, so that the rule's error response gets the
-requests which it was meant for. Must not know hosts, filters or other rules.
+A rule with a match that cannot be translated answers 500. That match is widened instead of dropped,
+so that the error reaches all requests which the rule was meant for. For example, the unsupported
+expression `/admin/(?!open).*` becomes `/admin/*`. This module must not depend on hosts, filters or
+other rules.
 
 Paths are compared after dot segments and repeated slashes are resolved. Repeated header fields are
-joined by a comma and a space. Any value of a repeated query parameter may match. An expression must
-match the whole path or value. Such paths are tried after exact ones and before prefixes, the
-longest one first.
+joined by a comma and a space. Any value of a repeated query parameter may match. A regular
+expression must match the whole path or value. Paths with an expression are tried after exact paths
+and before prefixes, the longest one first.
 """
 
 import re
@@ -30,25 +32,29 @@ from meshlb.records import dataclass
 Precedence = tuple[int, ...]
 """The sort key of a match; the lowest is tried first."""
 
+# The types of path matches, in their order of precedence.
 _EXACT, _EXPRESSION, _PREFIX = range(3)
 
 _REGULAR: Final = "RegularExpression"
 
+# Captures the literal start of a path or an expression, up to a character that may be optional.
 _plain_beginning = re.compile(r"\^?(/(?:[\w/~-](?![*?{])){0,1000})", re.ASCII).match
-_is_grpc_name = re.compile(r"(?!\.+$)[\w.]*", re.ASCII).fullmatch  # `..` would leave its path.
+# A name of only dots is refused: as a path segment, `..` would lead to another path.
+_is_grpc_name = re.compile(r"(?!\.+$)[\w.]*", re.ASCII).fullmatch
 _special = re.compile(r"[\\.+*?()|\[\]{}^$]")
 
 
 @dataclass(slots=True)
 class Match:
-    """The requests that a match selects.
+    """The translation of a match: the route options that select its requests.
 
     Attributes:
-        place: the route options that match the path, such as `{"path": "/a", "exact": True}`.
-        conditions: all other options.
-        prefix: its `PathPrefix` without a final slash; None if it has another type.
-        rank: the part of the precedence that depends on `place`.
-        fault: why it is wider than the object asks for.
+        place: the options that match the path, such as `{"path": "/a", "exact": True}`.
+        conditions: the options that match the method, the headers and the query.
+        prefix: its `PathPrefix` without a trailing slash; None if the path has another type.
+        rank: the part of the precedence that depends on the path. It is (type of the path match,
+            negated length), or for gRPC the negated lengths of the service and of the method.
+        fault: why the match had to be widened; None if it was translated exactly.
     """
 
     place: Options = field(default_factory=lambda: {"path": "/"})
@@ -59,33 +65,38 @@ class Match:
 
     @property
     def precedence(self) -> Precedence:
-        """The rank by path, then by method, and by the numbers of fields and parameters."""
+        """The sort key: first the path, then the method, then headers, then query parameters.
+
+        The numbers of conditions are negated, so that a match with more of them comes first.
+        """
         options = "method", "header_regex", "query_regex"
-        return (*self.rank, *[-len(self.conditions.get(each, ())) for each in options])
+        return (*self.rank, *[-len(self.conditions.get(option, ())) for option in options])
 
 
-def match_of(raw: Any, where: str, *, is_grpc: bool) -> Match:
+def match_of(raw: Any, field_path: str, *, is_grpc: bool) -> Match:
     """Translate a match. An invalid part sets `Match.fault` and does not raise."""
     match = Match()
     with _widening(match):
-        own: dict[str, type] = {"method": dict}
+        route_kind_fields: dict[str, type] = {"method": dict}
         if not is_grpc:
-            own = {"path": dict, "method": str, "queryParams": list}
-        fields_of(raw, where, headers=list, **own)
+            route_kind_fields = {"path": dict, "method": str, "queryParams": list}
+        fields_of(raw, field_path, headers=list, **route_kind_fields)
     if not isinstance(raw, dict):
         return match
+
+    # Each part is translated separately, so that an invalid one leaves the others in force.
     with _widening(match):
         if is_grpc:
-            _add_call(match, raw.get("method", {}), f"{where}.method")
+            _add_call(match, raw.get("method", {}), f"{field_path}.method")
         else:
-            _add_path(match, raw.get("path", {}), f"{where}.path")
+            _add_path(match, raw.get("path", {}), f"{field_path}.path")
     if "method" in raw and not is_grpc:
         with _widening(match):
-            match.conditions["method"] = [accepted("method", raw["method"], f"{where}.method")]
+            match.conditions["method"] = [accepted("method", raw["method"], f"{field_path}.method")]
     for key, option in (("headers", "header_regex"), ("queryParams", "query_regex")):
         if isinstance(raw.get(key), list):
             with _widening(match):
-                _add_values(match, option, raw[key], f"{where}.{key}")
+                _add_values(match, option, raw[key], f"{field_path}.{key}")
     return match
 
 
@@ -103,78 +114,101 @@ def below(prefix: str) -> Options:
 
 @contextmanager
 def _widening(match: Match) -> Iterator[None]:
+    """Record an `UnsupportedError` as the fault of `match`, which keeps its conditions so far."""
     try:
         yield
     except UnsupportedError as error:
         match.fault = match.fault or error.fault
 
 
-def _add_path(match: Match, path: Any, where: str) -> None:
+def _add_path(match: Match, path: Any, field_path: str) -> None:
+    """Translate the `path` of an HTTPRoute's match into `match`."""
     text = path.get("value", "/") if isinstance(path, dict) else ""
-    if plain := _plain_beginning(str(text)):  # The fallback match if the path is invalid.
-        match.place, match.rank = {"path": f"{plain[1]}*"}, (_PREFIX, -len(plain[1].rstrip("/")))
-    kind = fields_of(path, where, type=str, value=str).get("type", "PathPrefix")
-    if kind == _REGULAR:
-        whole = _anchored(accepted("path_regex", text, where))
-        match.place = {"path_regex": accepted("path_regex", whole, where)}
+    # Begin with the path's literal start as a prefix. That stays in force if a check below fails.
+    if literal := _plain_beginning(str(text)):
+        match.place = {"path": f"{literal[1]}*"}
+        match.rank = (_PREFIX, -len(literal[1].rstrip("/")))
+
+    match_type = fields_of(path, field_path, type=str, value=str).get("type", "PathPrefix")
+    if match_type == _REGULAR:
+        anchored = _anchored(accepted("path_regex", text, field_path))
+        match.place = {"path_regex": accepted("path_regex", anchored, field_path)}
         match.rank = _EXPRESSION, -len(text)
         return
-    if kind not in ("Exact", "PathPrefix"):
-        raise unexpected(where, f"Exact, PathPrefix or {_REGULAR}", kind)
+    if match_type not in ("Exact", "PathPrefix"):
+        raise unexpected(field_path, f"Exact, PathPrefix or {_REGULAR}", match_type)
     if not text.startswith("/"):
-        raise unexpected(where, "a path that begins with `/`", text)
-    text = accepted("path", compared_path(text.encode(errors="replace")).decode(), where)
-    if kind == "Exact":
+        raise unexpected(field_path, "a path that begins with `/`", text)
+
+    # Normalise the path in the same way as the paths of requests.
+    text = accepted("path", compared_path(text.encode(errors="replace")).decode(), field_path)
+    if match_type == "Exact":
         match.place = {"path": text, "exact": True}
         match.rank = (_EXACT, 0)
         return
+
     prefix = match.prefix = text.rstrip("/")
+    # In the option `path` a `*` is a wildcard, so a literal one needs a regular expression.
     match.place = {"path_regex": f"^{_literal(prefix)}(?:/|$)"} if "*" in text else {"path": text}
     match.rank = _PREFIX, -len(prefix)
 
 
-def _add_call(match: Match, raw: object, where: str) -> None:
-    call = fields_of(raw, where, type=str, service=str, method=str)
-    kind = call.get("type", "Exact")
-    service = call.get("service", "")
-    method = call.get("method", "")
-    if kind == "Exact":
-        service = service.removeprefix(".")  # A fully qualified name, in Protocol Buffers.
+def _add_call(match: Match, raw: object, field_path: str) -> None:
+    """Translate the `method` of a GRPCRoute's match into a match for the path `/SERVICE/METHOD`."""
+    method_match = fields_of(raw, field_path, type=str, service=str, method=str)
+    match_type = method_match.get("type", "Exact")
+    service = method_match.get("service", "")
+    method = method_match.get("method", "")
+    if match_type == "Exact":
+        service = service.removeprefix(".")  # Protocol Buffers start a qualified name with a dot.
+    # Begin with all methods of the service. That stays in force if a check below fails.
     if service and _is_grpc_name(service):
-        match.place = {"path": accepted("path", f"/{service}", where)}
+        match.place = {"path": accepted("path", f"/{service}", field_path)}
         match.rank = -len(service), 0
-    if kind == _REGULAR or (kind == "Exact" and method and not service):
-        parts = (
-            f"(?:{accepted('path_regex', each, where).removeprefix('^').removesuffix('$')})"
-            for each in (service or "[^/]+", _expression(kind, method, where) or "[^/]+")
+
+    # A method without a service needs an expression too, in which any service matches.
+    if match_type == _REGULAR or (match_type == "Exact" and method and not service):
+        segments = (
+            f"(?:{accepted('path_regex', pattern, field_path).removeprefix('^').removesuffix('$')})"
+            for pattern in (
+                service or "[^/]+",
+                _expression(match_type, method, field_path) or "[^/]+",
+            )
         )
-        match.place = {"path_regex": accepted("path_regex", f"^/{'/'.join(parts)}$", where)}
-    elif kind != "Exact":
-        raise unexpected(where, f"Exact or {_REGULAR}", kind)
+        match.place = {"path_regex": accepted("path_regex", f"^/{'/'.join(segments)}$", field_path)}
+    elif match_type != "Exact":
+        raise unexpected(field_path, f"Exact or {_REGULAR}", match_type)
     elif not (_is_grpc_name(service) and _is_grpc_name(method)):
-        raise unexpected(where, "names of letters, digits, `_` and `.`", f"{service}/{method}")
+        raise unexpected(field_path, "names of letters, digits, `_` and `.`", f"{service}/{method}")
     elif method:
-        match.place = {"path": accepted("path", f"/{service}/{method}", where), "exact": True}
+        match.place = {"path": accepted("path", f"/{service}/{method}", field_path), "exact": True}
+
     if service or method:  # A match for all calls must not outrank the paths of HTTPRoutes.
         match.rank = -len(service), -len(method)
 
 
-def _add_values(match: Match, option: str, entries: list[Any], where: str) -> None:
-    """Add conditions as expressions, because a route's patterns ignore case and have stars."""
-    for entry in named_values(entries, where, heeds_case=option == "query_regex", type=str):
+def _add_values(match: Match, option: str, entries: list[Any], field_path: str) -> None:
+    """Add the `headers` or `queryParams` of a match to its condition `option`.
+
+    Even exact values become regular expressions, because meshlb's simple patterns ignore case and
+    treat `*` as a wildcard.
+    """
+    for entry in named_values(entries, field_path, heeds_case=option == "query_regex", type=str):
         with _widening(match):
             name = entry["name"]
-            any_value = accepted(option, {name: ""}, where)
-            values = match.conditions[option] = match.conditions.get(option, {}) | any_value
-            text = _expression(entry.get("type", "Exact"), entry["value"], where)
-            if entry.get("type") == _REGULAR:  # Parentheses could make `a)|(b` valid.
-                accepted(option, {name: text}, where)
-            values.update(accepted(option, {name: _anchored(text)}, where))
+            # Begin with a condition that any value meets. It stays if the value is invalid.
+            any_value = accepted(option, {name: ""}, field_path)
+            regexes = match.conditions[option] = match.conditions.get(option, {}) | any_value
+            regex = _expression(entry.get("type", "Exact"), entry["value"], field_path)
+            if entry.get("type") == _REGULAR:
+                # Validate it as it is, too: the group of `_anchored` would make `a)|(b` valid.
+                accepted(option, {name: regex}, field_path)
+            regexes.update(accepted(option, {name: _anchored(regex)}, field_path))
 
 
-def _expression(kind: str, text: str, where: str) -> str:
+def _expression(kind: str, text: str, field_path: str) -> str:
     if kind not in ("Exact", _REGULAR):
-        raise unexpected(where, f"Exact or {_REGULAR}", kind)
+        raise unexpected(field_path, f"Exact or {_REGULAR}", kind)
     return _literal(text) if kind == "Exact" else text
 
 
@@ -183,7 +217,11 @@ def _literal(text: str) -> str:
 
 
 def _anchored(text: str) -> str:
-    """Anchor an expression at both ends. Avoid a group, so routes can filter by literal prefix."""
+    """Anchor a regular expression at both ends.
+
+    It is wrapped in a group only if the anchors might otherwise not apply to all of it. Without a
+    group, routing can rule out requests by the expression's literal prefix.
+    """
     if "|" in text or "(?" in text or r"\Q" in text or re.match(r"\^[*+?{]", text):
         return f"^(?:{text})$"
     return f"^{text.removeprefix('^')}$"

@@ -1,6 +1,8 @@
 """The input and result types of the Gateway API's translation.
 
-`manifest` is a trimmed object: `uid`, `created`, `generation`, `annotations` and whole `spec`.
+A `manifest` is a Kubernetes object, trimmed to the fields that meshlb reads, such as `uid`,
+`created`, `generation`, `annotations` and the complete `spec`. The classes whose names end in
+`Findings` hold the outcome of a translation, from which the objects' status is written.
 """
 
 from collections.abc import Mapping
@@ -30,7 +32,10 @@ class ObjectId(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """Why a condition in an object's status is not met; `reason` is a code of the API."""
+    """The reason why a condition in an object's status is not met.
+
+    `reason` is a code for programs, such as `RefNotPermitted`, and `message` is for the user.
+    """
 
     reason: str
     message: str
@@ -38,13 +43,17 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """Reads objects for one translation, which is repeated when one of them changes or appears.
+    """Looks up objects for one translation, and records them as its dependencies.
+
+    The translation is repeated when one of these objects changes or appears.
 
     Attributes:
-        objects: by their kind and namespace, and then by their name. A policy is also listed
-            under `NAMESPACE/SERVICE`, so that it affects only the routes of its Services.
-        asked: what has been read; an empty name stands for all of a kind in a namespace.
-        home: the namespace of the nodes; empty if it is not known.
+        objects: all objects, keyed by (kind, namespace) and then by name. A policy is also listed
+            with `NAMESPACE/SERVICE` in place of the namespace, so that a change to it affects only
+            the routes to its Services.
+        asked: the ids that have been looked up, whether or not the objects exist. An empty name
+            stands for all objects of a kind in a namespace.
+        home: the namespace in which meshlb's nodes run; empty if it is not known.
     """
 
     objects: Mapping[tuple[str, str], Mapping[str, Object]]
@@ -52,7 +61,7 @@ class Lookup:
     home: str = ""
 
     def get(self, kind: str, name: Name) -> Object | None:
-        """Return an object, or None."""
+        """Return an object, or None if it does not exist."""
         self.asked.add(ObjectId(kind, name))
         return self.objects.get((kind, name.namespace), {}).get(name.name)
 
@@ -62,19 +71,25 @@ class Lookup:
         return self.objects.get((kind, namespace), {})
 
     def permits(self, source: ObjectId, target: ObjectId) -> bool:
-        """Return whether `source` may name a Service, a Secret or a ConfigMap."""
+        """Return whether `source` may refer to `target`: a Service, a Secret or a ConfigMap.
+
+        A reference into another namespace needs a ReferenceGrant there, with `source` among its
+        `from` entries and `target` among its `to` entries.
+        """
         if source.name.namespace == target.name.namespace:
             return True
-        origin = GROUP, source.kind, source.name.namespace
+
+        grant_source = GROUP, source.kind, source.name.namespace
         return any(
             any(
-                (each.get("group"), each.get("kind"), each.get("namespace")) == origin
-                for each in grant["spec"].get("from") or ()
+                (entry.get("group"), entry.get("kind"), entry.get("namespace")) == grant_source
+                for entry in grant["spec"].get("from") or ()
             )
             and any(
-                (each.get("group") or "", each.get("kind")) == ("", target.kind)
-                and each.get("name") in (None, target.name.name)
-                for each in grant["spec"].get("to") or ()
+                # "" is the core API group. An entry without a name covers all objects of its kind.
+                (entry.get("group") or "", entry.get("kind")) == ("", target.kind)
+                and entry.get("name") in (None, target.name.name)
+                for entry in grant["spec"].get("to") or ()
             )
             for grant in self.all("ReferenceGrant", target.name.namespace).values()
         )
@@ -86,13 +101,14 @@ class GatewayListener:
 
     Attributes:
         port: the port to which clients connect.
-        hostname: as the object has it; empty for any host.
-        scope: its set of sites, `NAMESPACE_GATEWAY_PORT`; "" for the file's listeners. None: it
-            serves nothing, but routes still attach to it.
+        hostname: its `hostname`, spelt as in the Gateway; empty for any host.
+        scope: the name of the set of hosts that are served at its port, `NAMESPACE_GATEWAY_PORT`.
+            It is "" if the Gateway stands for the listeners in the node's configuration file.
+            None means that the listener serves nothing, although routes still attach to it.
         kinds: the kinds of routes that it accepts.
         namespaces: its `allowedRoutes.namespaces`.
-        certificates: the files of its Secrets, with their names.
-        faults: by the type of the condition, such as `ResolvedRefs`.
+        certificates: maps each certificate file to the name of the Secret that it was made from.
+        faults: the status conditions that are not met, keyed by type, such as `ResolvedRefs`.
     """
 
     name: str
@@ -108,14 +124,14 @@ class GatewayListener:
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """A Gateway of one of the controller's classes.
+    """A Gateway whose GatewayClass belongs to this controller.
 
     Attributes:
         manifest: the version of the object that was read.
-        faults: by the type of the condition.
-        addresses: where clients reach it.
-        ports: for each port that its own Service needs, the port of the nodes; None until the
-            Service has one.
+        faults: the status conditions that are not met, keyed by type, such as `Programmed`.
+        addresses: the IP addresses or host names at which clients reach it.
+        ports: maps each port that the Gateway's own Service needs to the port on meshlb's nodes
+            that it forwards to, such as `{443: 20001}`. A value is None until the Service has one.
     """
 
     manifest: Object
@@ -127,11 +143,12 @@ class Gateway:
 
 @dataclass(frozen=True, slots=True)
 class PolicyFindings:
-    """What became of a policy for a Service that a route uses.
+    """The outcome of translating a policy for a Service that a route uses.
 
     Attributes:
-        refused, unresolved: why `Accepted` and `ResolvedRefs` are false.
-        file: the file with its CAs, which has to stay while the policy is in use.
+        refused: why its condition `Accepted` is false; None if it is true.
+        unresolved: why its condition `ResolvedRefs` is false; None if it is true.
+        file: the file with its CA certificates, which has to stay while the policy is in use.
     """
 
     id: ObjectId
@@ -143,14 +160,16 @@ class PolicyFindings:
 
 @dataclass(frozen=True, slots=True)
 class RuleBackends:
-    """Where a rule sends its requests.
+    """The translation of a rule's `backendRefs`: where the rule sends its requests.
 
     Attributes:
-        target: the options of a route, such as `pool`, `split` or `refuse`.
-        pools: all that `target` names.
-        unresolved: the first reference that is invalid.
-        refused: why the rule cannot be served; it then answers 500.
-        headers: the changes to header fields for each of `pools`.
+        target: the route option that says where requests go: `pool`, `split` or `refuse`.
+        pools: the settings of all pools that `target` names.
+        unresolved: the fault of the first invalid reference, if there is one.
+        refused: why the rule cannot be served, in which case it answers 500; None if it can.
+        notes: warnings for the route's status.
+        policies: the outcome for each policy that is attached to one of the rule's Services.
+        headers: the header edits for each of `pools`.
     """
 
     target: Options
@@ -164,11 +183,12 @@ class RuleBackends:
 
 @dataclass(frozen=True, slots=True)
 class RouteParent:
-    """An entry in `parentRefs` that names one of the controller's Gateways.
+    """An entry in a route's `parentRefs` that names one of this controller's Gateways.
 
     Attributes:
-        listeners: the names of those to which the route is attached.
-        refused: why it is not `Accepted`.
+        reference: the entry itself.
+        listeners: the names of the Gateway's listeners to which the route is attached.
+        refused: why the route is not `Accepted` by this parent; None if it is.
     """
 
     reference: Object
@@ -179,14 +199,15 @@ class RouteParent:
 
 @dataclass(frozen=True, slots=True)
 class RouteFindings:
-    """What became of an HTTPRoute or a GRPCRoute.
+    """The outcome of translating an HTTPRoute or a GRPCRoute.
 
     Attributes:
         manifest: the version of the object that was translated.
-        parents: none if the route is only for other controllers.
-        unresolved: why `ResolvedRefs` is false.
-        partly_invalid: why some of its rules answer 500, for `PartiallyInvalid`.
-        notes: what else has no effect.
+        parents: its parents among our Gateways; empty if it is only for other controllers.
+        unresolved: why its condition `ResolvedRefs` is false; None if it is true.
+        partly_invalid: why some of its rules answer 500, for the condition `PartiallyInvalid`.
+        notes: further warnings, such as about parts of the route that have no effect.
+        policies: the outcome for each policy that is attached to one of its Services.
     """
 
     manifest: Object
@@ -199,11 +220,14 @@ class RouteFindings:
 
 @dataclass(frozen=True, slots=True)
 class GatewayFindings:
-    """What became of all objects; a value that has not changed stays the very same object.
+    """The outcome of translating all objects of the Gateway API.
+
+    A value that has not changed since the previous findings is the very same Python object, so that
+    callers can find changes by identity.
 
     Attributes:
-        routes: all that have been translated, including those of other controllers.
-        attached: the number of accepted routes, by Gateway and the name of its listener.
+        routes: all routes that have been translated, including those of other controllers.
+        attached: the number of accepted routes, keyed by (Gateway, name of its listener).
     """
 
     gateways: Mapping[Name, Gateway] = field(default_factory=dict)

@@ -1,12 +1,16 @@
-"""Translates `sessionPersistence` (GEP-1619) into sticky rules.
+"""Translates `sessionPersistence` (GEP-1619) into the `sticky` rules of a pool.
 
-The field has `sessionName` and `cookieConfig` up to version 1.6, and `cookie` or `header` since.
-The same settings may also come from `ANNOTATION`, or from an XBackendTrafficPolicy.
+Up to version 1.6 of the Gateway API, that field has `sessionName` and `cookieConfig`; later it has
+`cookie` or `header`. The same settings may also come from the route's annotation `ANNOTATION`, or
+from an XBackendTrafficPolicy.
 
-Unlike in GEP-1619, rules with the same Service and name share their sessions, and a pod that its
-Service no longer selects loses them. Cookies are `HttpOnly`, and `Secure` over TLS, but not
-`SameSite=Strict`: a user who returns from a login or a payment at another site would lose the pod.
-A policy's `retryConstraint` has no effect.
+meshlb deviates from GEP-1619 in these ways:
+
+- Rules with the same Service and session name share their sessions.
+- A pod loses its sessions when its Service no longer selects it.
+- Cookies are `HttpOnly`, and `Secure` over TLS, but not `SameSite=Strict`: a user who returns from
+  a login or a payment at another site would lose the pod.
+- A policy's `retryConstraint` has no effect.
 """
 
 import json
@@ -33,11 +37,12 @@ FEATURES: Final = (
     "HTTPRouteSessionPersistence",
     "HTTPRouteSessionPersistenceCookieLifetimeTypePermanent",
 )
+"""The supported features of session persistence, as the status of a GatewayClass names them."""
 
 ANNOTATION: Final = "meshlb.io/session-persistence"
 
 ANNOTATION_CHARACTERS_MAX: Final = 800
-"""More than all fields need together, and too few to exhaust the stack of the JSON parser."""
+"""The longest annotation: enough for all fields, too short to overflow the JSON parser's stack."""
 
 DEFAULT_HEADER: Final = "Meshlb-Session"
 
@@ -52,6 +57,7 @@ _PARTS: Final = {
     "cookie": ("name", "path", "lifetimeType"),
     "header": ("name",),
 }
+"""The objects that may be nested in `sessionPersistence`, each with the fields that it may have."""
 
 StickyRules = tuple[Options, ...]
 
@@ -59,27 +65,35 @@ StickyRules = tuple[Options, ...]
 def rules_of_policies(
     services: Iterable[Name], lookup: Lookup
 ) -> tuple[StickyRules, list[PolicyFindings]]:
-    """Return the rules of the oldest policy for one of `services`, and what became of each policy.
+    """Return the sticky rules that XBackendTrafficPolicies ask for, and each policy's findings.
 
-    The rules apply to all `services`; otherwise all clients would end up at the sticky one.
+    The rules are those of the oldest policy for any of `services`. They apply to all `services`;
+    otherwise all clients would end up at the one sticky Service.
     """
-    found = []
-    applied = {}
+    findings = []
+    rules_by_age = {}
     for service in services:
-        winner = None
+        winner = None  # The oldest policy of this Service that has sticky rules.
         for policy, manifest, _ in policies_for("XBackendTrafficPolicy", service, lookup):
             rules, fault = _of_policy(manifest["spec"])
             if rules and winner:
-                found.append(conflicted(policy, manifest, winner))
+                findings.append(conflicted(policy, manifest, winner))
                 continue
-            found.append(PolicyFindings(policy, manifest, fault))
+            findings.append(PolicyFindings(policy, manifest, fault))
             if rules:
-                winner, applied[manifest["created"], policy] = policy, rules
-    return applied[min(applied)] if applied else (), found
+                winner = policy
+                rules_by_age[manifest["created"], policy] = rules
+
+    oldest_rules = rules_by_age[min(rules_by_age)] if rules_by_age else ()
+    return oldest_rules, findings
 
 
 def _of_policy(spec: Object) -> tuple[StickyRules, Fault | None]:
-    """Return a policy's rules and fault. An unsupported extra field must not end its sessions."""
+    """Return a policy's sticky rules, and its fault if it has one.
+
+    The rules are read first, and are returned even if the policy also has an unsupported field.
+    Otherwise adding such a field would end the sessions.
+    """
     rules: StickyRules = ()
     try:
         if "sessionPersistence" in spec:
@@ -95,70 +109,92 @@ def rules_of_annotation(text: str) -> StickyRules:
     if text.strip().lower() in ("cookie", "header"):
         return sticky_rules({"type": text.strip().capitalize()}, ANNOTATION)
     try:
-        asked = json.loads(text) if len(text) <= ANNOTATION_CHARACTERS_MAX else None
+        persistence = json.loads(text) if len(text) <= ANNOTATION_CHARACTERS_MAX else None
     except ValueError:
-        asked = None
-    if not isinstance(asked, dict):
+        persistence = None
+    if not isinstance(persistence, dict):
         raise unexpected(ANNOTATION, "cookie, header, or sessionPersistence as JSON", text)
-    return sticky_rules(asked, ANNOTATION)
+    return sticky_rules(persistence, ANNOTATION)
 
 
-def sticky_rules(raw: object, where: str) -> StickyRules:
-    """Return the rules of a pool for a `sessionPersistence`.
+def sticky_rules(raw: object, field_path: str) -> StickyRules:
+    """Return the `sticky` rules of a pool for a `sessionPersistence`.
 
     Raises:
-        UnsupportedError: it is invalid, or asks for something that meshlb lacks.
+        UnsupportedError: the value is invalid, or asks for something that meshlb does not support.
     """
-    texts = dict.fromkeys(("type", "sessionName", "absoluteTimeout", "idleTimeout"), str)
-    asked = fields_of(raw, where, cookieConfig=dict, cookie=dict, header=dict, **texts)
-    carrier = asked.get("type") or ("Header" if "header" in asked else "Cookie")
-    if carrier not in ("Cookie", "Header"):
-        raise unexpected(f"{where}.type", "Cookie or Header", carrier)
-    if (other := "header" if carrier == "Cookie" else "cookie") in asked:
-        raise UnsupportedError(f"{where}.{other}", f"does not fit the type {carrier}; remove it")
-    own: Options = {}
-    for part, names in _PARTS.items():
-        own |= fields_of(asked.get(part, {}), f"{where}.{part}", **dict.fromkeys(names, str))
-    name = own.get("name") or asked.get("sessionName", "")
-    times = _times(asked, where)
-    syntax = KINDS[StickyBy.COOKIE].names
-    assert syntax is not None
-    if name and (fault_of(PoolSettings, "sticky.*.name", name) or not syntax.allow(name)):
-        raise unexpected(where, f"as the name {syntax.expected}", name)
-    sealed = {"by": "cookie", **times, "outlives_pin": "idleTimeout" not in asked}
-    if carrier == "Cookie":
-        return (sealed | _cookie(name, own, times, where),)
+    text_fields = dict.fromkeys(("type", "sessionName", "absoluteTimeout", "idleTimeout"), str)
+    persistence = fields_of(
+        raw, field_path, cookieConfig=dict, cookie=dict, header=dict, **text_fields
+    )
+    session_type = persistence.get("type") or ("Header" if "header" in persistence else "Cookie")
+    if session_type not in ("Cookie", "Header"):
+        raise unexpected(f"{field_path}.type", "Cookie or Header", session_type)
+    wrong_field = "header" if session_type == "Cookie" else "cookie"
+    if wrong_field in persistence:
+        raise UnsupportedError(
+            f"{field_path}.{wrong_field}", f"does not fit the type {session_type}; remove it"
+        )
+
+    # Flatten the nested objects, so that the old and the new form of the API are read alike.
+    nested: Options = {}
+    for key, fields in _PARTS.items():
+        nested |= fields_of(
+            persistence.get(key, {}), f"{field_path}.{key}", **dict.fromkeys(fields, str)
+        )
+    name = nested.get("name") or persistence.get("sessionName", "")
+    timeouts = _times(persistence, field_path)
+    name_syntax = KINDS[StickyBy.COOKIE].names
+    assert name_syntax is not None
+    if name and (fault_of(PoolSettings, "sticky.*.name", name) or not name_syntax.allow(name)):
+        raise unexpected(field_path, f"as the name {name_syntax.expected}", name)
+
+    # meshlb issues the cookie. Without an idle timeout, that cookie restores its session even
+    # after the session's entry in the stick table (its pin) has expired.
+    cookie_rule = {"by": "cookie", **timeouts, "outlives_pin": "idleTimeout" not in persistence}
+    if session_type == "Cookie":
+        return (cookie_rule | _cookie(name, nested, timeouts, field_path),)
+
     name = (name or DEFAULT_HEADER).lower()
     if name in _RESERVED_HEADERS or name.startswith(_RESERVED_PREFIXES):
-        raise unexpected(where, "a header without another meaning, such as X-Session", name)
-    as_key = {"by": "header", "name": name, **times}  # Clients may also choose their own values.
-    if (StickyBy.HEADER, name) in PLACES:  # Its protocol lets only the pod issue it.
-        return (as_key,)
-    return sealed | {"name": name, "is_in_header": True}, as_key
+        raise unexpected(field_path, "a header without another meaning, such as X-Session", name)
+    header_rule = {"by": "header", "name": name, **timeouts}
+    if (StickyBy.HEADER, name) in PLACES:  # This is MCP's session id, which only the pod may issue.
+        return (header_rule,)
+    # The first rule sends the cookie's value in the header. The second one is for clients that
+    # choose their own values.
+    return cookie_rule | {"name": name, "is_in_header": True}, header_rule
 
 
-def _times(asked: Object, where: str) -> Options:
-    """Return `max_age` and `ttl`. A timeout of 0 is none, as elsewhere in the API."""
-    times: dict[str, float] = {}
+def _times(asked: Object, field_path: str) -> Options:
+    """Return the options `max_age` and `ttl` for `absoluteTimeout` and `idleTimeout`.
+
+    A timeout of 0 means none, as elsewhere in the Gateway API. Other values are clamped to the
+    range that meshlb allows.
+    """
+    timeouts_s: dict[str, float] = {}
     for name, option in (("absoluteTimeout", "max_age"), ("idleTimeout", "ttl")):
-        if name in asked and (total_ms := duration_ms(asked[name], f"{where}.{name}")):
-            least, most = kind_of(PoolSettings, f"sticky.*.{option}").between
-            times[option] = min(max(total_ms // 1_000, least), most)
-    if "max_age" in times:
-        ttl_s = times.get("ttl", StickySettings.model_fields["ttl_s"].default)
-        times["ttl"] = min(ttl_s, times["max_age"])
-    return {option: show_duration(seconds) for option, seconds in times.items()}
+        if name in asked and (total_ms := duration_ms(asked[name], f"{field_path}.{name}")):
+            min_s, max_s = kind_of(PoolSettings, f"sticky.*.{option}").between
+            timeouts_s[option] = min(max(total_ms // 1_000, min_s), max_s)
+    if "max_age" in timeouts_s:
+        ttl_s = timeouts_s.get("ttl", StickySettings.model_fields["ttl_s"].default)
+        timeouts_s["ttl"] = min(ttl_s, timeouts_s["max_age"])
+    return {option: show_duration(seconds) for option, seconds in timeouts_s.items()}
 
 
-def _cookie(name: str, asked: Object, times: Options, where: str) -> Options:
+def _cookie(name: str, asked: Object, timeouts: Options, field_path: str) -> Options:
+    """Return the name, path and lifetime of the session cookie, as options of a sticky rule."""
     lifetime = asked.get("lifetimeType") or "Session"
     path = asked.get("path") or "/"
     if lifetime not in ("Session", "Permanent"):
-        raise unexpected(where, "the lifetimeType Session or Permanent", lifetime)
-    if lifetime == "Permanent" and "max_age" not in times:
-        raise UnsupportedError(where, "a Permanent cookie needs an absoluteTimeout; add one")
+        raise unexpected(field_path, "the lifetimeType Session or Permanent", lifetime)
+    if lifetime == "Permanent" and "max_age" not in timeouts:
+        raise UnsupportedError(field_path, "a Permanent cookie needs an absoluteTimeout; add one")
     if fault := fault_of(PoolSettings, "sticky.*.path", path):
-        raise UnsupportedError(f"{where}.cookie.path", fault)
+        raise UnsupportedError(f"{field_path}.cookie.path", fault)
     if path != "/" and name.lower().startswith("__host-"):
-        raise unexpected(f"{where}.cookie.path", "/, as browsers do for a __Host- cookie", path)
+        raise unexpected(
+            f"{field_path}.cookie.path", "/, as browsers do for a __Host- cookie", path
+        )
     return {"path": path, "persistent": lifetime == "Permanent", **({"name": name} if name else {})}

@@ -1,4 +1,7 @@
-"""Finds the policies that are attached to a Service (GEP-713). Must not know what they ask for."""
+"""Finds the policies that are attached to a Service (GEP-713).
+
+This module reads only a policy's targets, and must not depend on what the policy configures.
+"""
 
 from typing import Final
 
@@ -10,20 +13,29 @@ POLICY_KINDS: Final = ("BackendTLSPolicy", "XBackendTrafficPolicy")
 
 
 def services_of(policy: Name, manifest: Object | None) -> set[str]:
-    """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` indexes it by these."""
+    """Return `NAMESPACE/SERVICE` for each target of a policy; `Lookup` lists it under these."""
     targets = _targets(manifest) if manifest else []
-    return {f"{policy.namespace}/{each.get('name')}" for each in targets}
+    return {f"{policy.namespace}/{target.get('name')}" for target in targets}
 
 
 def _targets(manifest: Object) -> list[Object]:
-    listed = manifest["spec"].get("targetRefs") if isinstance(manifest["spec"], dict) else None
-    return [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
+    """Return a policy's `targetRefs`, without anything that is malformed."""
+    targets = manifest["spec"].get("targetRefs") if isinstance(manifest["spec"], dict) else None
+    return (
+        [target for target in targets if isinstance(target, dict)]
+        if isinstance(targets, list)
+        else []
+    )
 
 
 def policies_for(kind: str, service: Name, lookup: Lookup) -> list[tuple[ObjectId, Object, str]]:
-    """Return each policy for a Service with its `sectionName`, the oldest first."""
+    """Return (id, manifest, `sectionName`) for each policy of a Service, the oldest first.
+
+    The section is the name of a port, or "" if the policy is for the whole Service.
+    """
+    # `Lookup` also lists policies with `NAMESPACE/SERVICE` in place of a namespace.
     policies = lookup.all(kind, str(service))
-    found = {
+    sort_keys = {
         (manifest["created"], name, target.get("sectionName") or "")
         for name, manifest in policies.items()
         for target in _targets(manifest)
@@ -32,7 +44,7 @@ def policies_for(kind: str, service: Name, lookup: Lookup) -> list[tuple[ObjectI
     }
     return [
         (ObjectId(kind, Name(service.namespace, name)), policies[name], section)
-        for _, name, section in sorted(found)
+        for _, name, section in sorted(sort_keys)
     ]
 
 

@@ -1,10 +1,10 @@
-"""Turns one HTTPRoute or GRPCRoute into the settings of routes and pools, for all of its hosts.
+"""Turns one HTTPRoute or GRPCRoute into meshlb's routes and pools, for all of its hosts.
 
 A rule that cannot be served answers 500: if it were dropped, a broader rule would get its requests.
 
-Each match counts as a path for the limits of a namespace. So does each of its expressions, header
-fields and parameters, and again for every 64 characters. A match also counts again for each KiB of
-its rule's filters.
+Each match counts as one path towards the limits of a namespace. So does each of its regular
+expressions, headers and query parameters, and every 64 characters in these. A match also counts
+again for each KiB of its rule's filters.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -29,7 +29,7 @@ from meshlb.records import dataclass
 
 
 class RankedRoute(NamedTuple):
-    """A route without a host; that with the lowest `precedence` is tried first."""
+    """A meshlb route that has no host yet; the lowest `precedence` is tried first."""
 
     precedence: Precedence
     settings: RouteSettings
@@ -37,14 +37,17 @@ class RankedRoute(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class GatewayRoute:
-    """The translation of an object.
+    """The translation of an HTTPRoute or a GRPCRoute.
 
     Attributes:
-        findings: those that do not depend on other objects at its hosts.
-        sites: see `Attachment`.
-        routes: keyed by the listener's (has TLS, port), such as `(True, 443)`.
-        pools: what its rules ask of each pool.
-        is_solver: it asks for nothing but ACME challenges, at hosts without wildcards.
+        findings: the outcome for its status, before conflicts with other objects at its hosts.
+        sites: maps the key of each site (one for each host) to the ports of its listeners, keyed
+            by whether they have TLS. An example is `{"a.example": {False: 80, True: 443}}`.
+        routes: its meshlb routes, keyed by the listener's (has TLS, port), such as `(True, 443)`.
+        pools: the pools that its rules use, with the settings that they ask for. A name occurs
+            more than once if the rules ask for different settings.
+        matches_count: how much it counts towards the limit on matches at each host.
+        is_solver: whether it only answers ACME challenges, and its hosts have no wildcards.
     """
 
     findings: RouteFindings
@@ -57,125 +60,163 @@ class GatewayRoute:
 
 def refused(findings: RouteFindings, fault: Fault) -> RouteFindings:
     """Return `findings` with `fault` as the refusal of each parent that had accepted the route."""
-    parents = tuple(replace(each, refused=each.refused or fault) for each in findings.parents)
+    parents = tuple(replace(parent, refused=parent.refused or fault) for parent in findings.parents)
     return replace(findings, parents=parents, partly_invalid=None)
 
 
 def translate_route(
     name: ObjectId, attachment: Attachment, lookup: Lookup, hosts: HostTranslator
 ) -> GatewayRoute:
-    """Return the translation of a route; raises `OSError` if a file cannot be written."""
+    """Translate an HTTPRoute or a GRPCRoute for the listeners to which it is attached.
+
+    Raises:
+        OSError: a file with CA certificates cannot be written.
+    """
     manifest = attachment.manifest
     rules = rules_of(manifest["spec"], is_grpc=name.kind == "GRPCRoute")
     routes: dict[tuple[bool, int], list[RankedRoute]] = {
-        side: [] for sides in attachment.sites.values() for side in sides.items()
+        tls_and_port: [] for ports in attachment.sites.values() for tls_and_port in ports.items()
     }
-    targets = []
+    all_backends = []
     pools = list[tuple[PoolName, PoolSettings]]()
-    faults = {}
+    faults_by_rule = {}
     for index, rule in enumerate(rules):
         backends = backends_of(name, manifest, index, lookup, hosts)
-        targets.append(backends)
+        all_backends.append(backends)
         if fault := _add_rule(rule, backends, routes):
-            faults[index] = fault
+            faults_by_rule[index] = fault
         elif rule.needs_backends:
-            wanted = ((n, _with_pause(pool, rule.pause_s)) for n, pool in backends.pools.items())
-            pools += (each for each in wanted if each not in pools)
+            rule_pools = (
+                (pool_name, _with_pause(pool, rule.pause_s))
+                for pool_name, pool in backends.pools.items()
+            )
+            pools += (named_pool for named_pool in rule_pools if named_pool not in pools)
+
+    reference_fault = next(filter(None, (backends.unresolved for backends in all_backends)), None)
+    # Several rules may have the same notes and policies, so remove the duplicates.
+    notes = tuple(dict.fromkeys(note for backends in all_backends for note in backends.notes))
+    policies = {policy.id: policy for backends in all_backends for policy in backends.policies}
     findings = RouteFindings(
         manifest,
         attachment.parents,
-        next(filter(None, (each.unresolved for each in targets)), None),
-        notes=tuple(dict.fromkeys(note for each in targets for note in each.notes)),
-        policies=tuple({p.id: p for each in targets for p in each.policies}.values()),
+        reference_fault,
+        notes=notes,
+        policies=tuple(policies.values()),
     )
-    if faults:
-        reason = next(iter(faults.values())).reason
-        listed = "; ".join(f"{e.message} (rules[{i}] answers 500)" for i, e in faults.items())
-        if len(faults) == len(rules):
-            findings = refused(findings, Fault(reason, listed))
-        else:  # The API prescribes these first words.
-            findings = replace(findings, partly_invalid=Fault(reason, f"Dropped Rule: {listed}"))
-    kinds = {is_challenge(each.settings) for listed in routes.values() for each in listed}
-    is_solver = kinds == {True} and not any("*" in key for key in attachment.sites)
+    if faults_by_rule:
+        reason = next(iter(faults_by_rule.values())).reason
+        message = "; ".join(
+            f"{fault.message} (rules[{index}] answers 500)"
+            for index, fault in faults_by_rule.items()
+        )
+        if len(faults_by_rule) == len(rules):
+            findings = refused(findings, Fault(reason, message))
+        else:  # The Gateway API prescribes that this message begins with "Dropped Rule".
+            findings = replace(findings, partly_invalid=Fault(reason, f"Dropped Rule: {message}"))
+
+    # An ACME solver has at least one route, and all of its routes are for challenges.
+    challenge_flags = {is_challenge(route.settings) for table in routes.values() for route in table}
+    is_solver = challenge_flags == {True} and not any("*" in key for key in attachment.sites)
     return GatewayRoute(
         findings, attachment.sites, routes, pools, attachment.matches_count, is_solver
     )
 
 
 def closed_route(name: ObjectId, attachment: Attachment, fault: Fault) -> GatewayRoute:
-    """Return a translation that reads only the matches of a route, and answers 503 to them."""
-    listed = attachment.manifest["spec"].get("rules", [{}])
-    bare = [{"matches": each["matches"]} if "matches" in each else {} for each in listed]
+    """Return a translation that answers 503 to all requests which a route matches.
+
+    It is the fallback if a bug interrupts the normal translation, so it reads only the `matches`.
+    """
+    raw_rules = attachment.manifest["spec"].get("rules", [{}])
+    match_only_rules = [
+        {"matches": raw["matches"]} if "matches" in raw else {} for raw in raw_rules
+    ]
     routes = [
         RankedRoute(precedence, RouteSettings.model_validate(options | {"refuse": 503}))
-        for rule in rules_of({"rules": bare}, is_grpc=name.kind == "GRPCRoute")
+        for rule in rules_of({"rules": match_only_rules}, is_grpc=name.kind == "GRPCRoute")
         for precedence, options in replace(rule, fault=fault).routes({}, scheme="http", port=80)
     ]
     return GatewayRoute(
         refused(RouteFindings(attachment.manifest, attachment.parents), fault),
         attachment.sites,
-        {side: routes for sides in attachment.sites.values() for side in sides.items()},
+        {
+            tls_and_port: routes
+            for ports in attachment.sites.values()
+            for tls_and_port in ports.items()
+        },
         matches_count=attachment.matches_count,
     )
 
 
 def may_restrict(manifest: Object) -> bool:
-    """Return whether a route does more than send paths to backends, and so may keep clients out."""
+    """Return whether a route may keep clients out, as it does more than send paths to backends.
+
+    That is so if a rule has no backends, has filters, or matches on more than the path.
+    """
     try:
         return any(
             not rule.get("backendRefs")
-            or any(each.get("filters") for each in (rule, *rule["backendRefs"]))
-            or any(each.keys() - {"path"} for each in rule.get("matches") or ())
+            or any(rule_or_ref.get("filters") for rule_or_ref in (rule, *rule["backendRefs"]))
+            or any(match.keys() - {"path"} for match in rule.get("matches") or ())
             for rule in manifest["spec"].get("rules") or [{}]
         )
-    except (AttributeError, TypeError):  # Other versions of the definitions may allow other forms.
+    except (AttributeError, TypeError):  # Other versions of the CRDs may allow other structures.
         return True
 
 
-def _with_pause(pool: PoolSettings, pause_s: float | None) -> PoolSettings:
-    """Return `pool` with `pause_s` as its `stream_timeout`; None leaves the default."""
-    if pause_s is None:
+def _with_pause(pool: PoolSettings, timeout_s: float | None) -> PoolSettings:
+    """Return `pool` with this `stream_timeout`, clamped to its range; None keeps the default."""
+    if timeout_s is None:
         return pool
-    least_s, most_s = kind_of(PoolSettings, "stream_timeout").between
-    return pool.model_copy(update={"stream_timeout_s": max(least_s, min(pause_s, most_s))})
+    min_s, max_s = kind_of(PoolSettings, "stream_timeout").between
+    return pool.model_copy(update={"stream_timeout_s": max(min_s, min(timeout_s, max_s))})
 
 
 def _add_rule(
     rule: Rule, backends: RuleBackends, routes: Mapping[tuple[bool, int], list[RankedRoute]]
 ) -> Fault | None:
-    """Add the routes of a rule to each of `routes`, and return why they answer 500, if they do."""
+    """Append the meshlb routes of a rule to each listener's list in `routes`.
+
+    Return the fault for which they answer 500, or None if the rule is served.
+    """
     fault = rule.fault or backends.refused
     try:
-        made = _routes_of(replace(rule, fault=fault), backends, routes)
+        new_routes = _routes_of(replace(rule, fault=fault), backends, routes)
     except ValidationError as error:
+        # Make the routes again, now as those of a faulty rule.
         advice = error.errors()[0]["msg"].removeprefix("Value error, ")
         fault = Fault("UnsupportedValue", f"meshlb does not accept a value: {advice}")
-        made = _routes_of(replace(rule, fault=fault), backends, routes)
-    for side, route in made:
-        routes[side].append(route)
+        new_routes = _routes_of(replace(rule, fault=fault), backends, routes)
+    for tls_and_port, route in new_routes:
+        routes[tls_and_port].append(route)
     return fault
 
 
 def _routes_of(
-    rule: Rule, backends: RuleBackends, sides: Iterable[tuple[bool, int]]
+    rule: Rule, backends: RuleBackends, listeners: Iterable[tuple[bool, int]]
 ) -> list[tuple[tuple[bool, int], RankedRoute]]:
-    """Return the routes for each (has TLS, port); these differ only if the rule redirects."""
-    made = []
-    before = None
+    """Return ((has TLS, port), route) for each meshlb route of a rule at each of `listeners`."""
+    all_routes = []
+    previous_drafts = None
     routes = []
-    common = rule.filters.options.get("headers", {})
-    by_pool = backends.headers
-    edits = {}
-    if rule.fault is None and (common or any(by_pool.values())):
-        edits["headers"] = headers_of(common, by_pool if rule.needs_backends else {})
-    for has_tls, port in sides:
+    rule_edits = rule.filters.options.get("headers", {})
+    edits_by_pool = backends.headers
+    header_options = {}
+    if rule.fault is None and (rule_edits or any(edits_by_pool.values())):
+        header_options["headers"] = headers_of(
+            rule_edits, edits_by_pool if rule.needs_backends else {}
+        )
+
+    for has_tls, port in listeners:
         drafts = list(
             rule.routes(backends.target, scheme="https" if has_tls else "http", port=port)
         )
-        if drafts != before:
+        # The routes differ between listeners only if the rule redirects; otherwise reuse them.
+        if drafts != previous_drafts:
             routes = [
-                RankedRoute(p, RouteSettings.model_validate(each | edits)) for p, each in drafts
+                RankedRoute(precedence, RouteSettings.model_validate(options | header_options))
+                for precedence, options in drafts
             ]
-        made += [((has_tls, port), each) for each in routes]
-        before = drafts
-    return made
+        all_routes += [((has_tls, port), route) for route in routes]
+        previous_drafts = drafts
+    return all_routes

@@ -1,4 +1,4 @@
-"""Translates the rules of an HTTPRoute or a GRPCRoute into the options of routes.
+"""Translates the rules of an HTTPRoute or a GRPCRoute into the options of meshlb's routes.
 
 A rule with an unsupported feature, such as a `RequestMirror` filter, answers 500. Ignoring the
 feature would change the rule's meaning, and dropping the rule would let a broader one match.
@@ -39,7 +39,7 @@ FEATURES: Final = (
     "HTTPRouteRetry",
     "HTTPRouteSchemeRedirect",
 )
-"""The extended features of rules, by their names in the status of a GatewayClass."""
+"""The extended features that rules support, as the status of a GatewayClass names them."""
 
 _UNITS_MS: Final = {"h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 _DURATION_PART: Final = r"([0-9]{1,5})(ms|h|m|s)"
@@ -47,12 +47,12 @@ _DURATION_PART: Final = r"([0-9]{1,5})(ms|h|m|s)"
 
 @dataclass(slots=True)
 class Rule:
-    """A rule of a route.
+    """The translation of one rule of an HTTPRoute or a GRPCRoute, except for its backends.
 
     Attributes:
-        raw: the rule as the object has it.
-        forwarding: the options for its time-outs and retries.
-        fault: why it answers 500; None: it is served.
+        raw: the rule as it is written in the object.
+        forwarding: the route options for its time-outs and retries.
+        fault: why the rule answers 500; None if it is served.
     """
 
     raw: Object
@@ -68,16 +68,26 @@ class Rule:
 
     @property
     def pause_s(self) -> float | None:
-        """The longest pause in a response that its `timeouts` allow; None if it has none."""
-        texts = self.raw.get("timeouts", {}).values()
-        return min((duration_ms(e, "timeouts") / 1_000 or math.inf for e in texts), default=None)
+        """The longest silence within a response that the rule's `timeouts` allow.
+
+        It is the shortest of these timeouts, where 0 means unlimited; None if the rule has none.
+        """
+        durations = self.raw.get("timeouts", {}).values()
+        return min(
+            (duration_ms(duration, "timeouts") / 1_000 or math.inf for duration in durations),
+            default=None,
+        )
 
     def routes(
         self, target: Options, *, scheme: str, port: int
     ) -> Iterator[tuple[Precedence, Options]]:
-        """Yield the routes without their host, for a listener that clients reach at this port.
+        """Yield (precedence, options) for each of the meshlb routes that make up this rule.
 
-        `target` has `pool`, `split` or `refuse`.
+        The routes have no host yet.
+
+        Args:
+            target: the option that says where requests go: `pool`, `split` or `refuse`.
+            scheme, port: how clients reach the listener; a redirect depends on these.
         """
         filters = self.filters
         if self.fault is not None:
@@ -86,9 +96,11 @@ class Rule:
         elif filters.redirect is not None:
             target = {}
         elif "refuse" in target:
+            # Nothing is forwarded, so there is no path to rewrite.
             filters = Filters(filters.options)
         else:
             target = target | self.forwarding
+
         for match in self.matches:
             for options in filters.routes(match, scheme, port):
                 yield match.precedence, options | target
@@ -96,81 +108,103 @@ class Rule:
 
 def rules_of(spec: Object, *, is_grpc: bool) -> list[Rule]:
     """Return all rules of a route, including the faulty ones."""
-    listed = spec.get("rules", [] if is_grpc else [{}])
+    # By default, an HTTPRoute has one rule that matches everything, and a GRPCRoute has none.
+    raw_rules = spec.get("rules", [] if is_grpc else [{}])
+    # Anything but a list counts as a single invalid rule.
     return [
-        _rule_of(raw, f"rules[{number}]", is_grpc=is_grpc)
-        for number, raw in enumerate(listed if isinstance(listed, list) else [None])
+        _rule_of(raw, f"rules[{index}]", is_grpc=is_grpc)
+        for index, raw in enumerate(raw_rules if isinstance(raw_rules, list) else [None])
     ]
 
 
-def _rule_of(raw: Any, where: str, *, is_grpc: bool) -> Rule:
+def _rule_of(raw: Any, field_path: str, *, is_grpc: bool) -> Rule:
+    """Translate one rule. An invalid part sets `Rule.fault` and does not raise."""
     rule = Rule(raw if isinstance(raw, dict) else {}, [])
-    listed = rule.raw.get("matches")
-    for number, each in enumerate(listed if listed and isinstance(listed, list) else [{}]):
-        rule.matches.append(match := match_of(each, f"{where}.matches[{number}]", is_grpc=is_grpc))
+    # The matches come first, because even a faulty rule needs them to answer its requests.
+    raw_matches = rule.raw.get("matches")
+    if not (raw_matches and isinstance(raw_matches, list)):
+        raw_matches = [{}]  # An empty match selects all requests.
+    for index, raw_match in enumerate(raw_matches):
+        match = match_of(raw_match, f"{field_path}.matches[{index}]", is_grpc=is_grpc)
+        rule.matches.append(match)
         rule.fault = rule.fault or match.fault
-    lists = dict.fromkeys(("matches", "filters", "backendRefs"), list)
-    of_http = {} if is_grpc else {"timeouts": dict, "retry": dict}
+
+    list_fields = dict.fromkeys(("matches", "filters", "backendRefs"), list)
+    http_fields = {} if is_grpc else {"timeouts": dict, "retry": dict}
     try:
-        fields_of(raw, where, name=str, sessionPersistence=dict, **lists, **of_http)
+        fields_of(raw, field_path, name=str, sessionPersistence=dict, **list_fields, **http_fields)
         if raw.get("filters"):
-            rule.filters = filters_of(raw["filters"], f"{where}.filters", only_headers=is_grpc)
+            rule.filters = filters_of(raw["filters"], f"{field_path}.filters", only_headers=is_grpc)
         if rule.filters.replaces_prefix:
-            _check_prefixes(rule.matches, f"{where}.matches")
-        for number, each in enumerate(raw.get("backendRefs", ())):
-            backend_headers(each, f"{where}.backendRefs[{number}]")
-        rule.forwarding = _timeouts(raw.get("timeouts", {}), f"{where}.timeouts")
+            _check_prefixes(rule.matches, f"{field_path}.matches")
+        # Only validate the references here; the module `backends` translates them.
+        for index, reference in enumerate(raw.get("backendRefs", ())):
+            backend_headers(reference, f"{field_path}.backendRefs[{index}]")
+        rule.forwarding = _timeouts(raw.get("timeouts", {}), f"{field_path}.timeouts")
         if "retry" in raw:
-            rule.forwarding |= _retry(raw["retry"], f"{where}.retry")
+            rule.forwarding |= _retry(raw["retry"], f"{field_path}.retry")
     except UnsupportedError as error:
         rule.fault = rule.fault or error.fault
     return rule
 
 
-def _check_prefixes(matches: list[Match], where: str) -> None:
+def _check_prefixes(matches: list[Match], field_path: str) -> None:
+    """Raise `UnsupportedError` unless each match has a path prefix that can be replaced."""
     for match in matches:
         if match.prefix is None:
-            raise UnsupportedError(where, "ReplacePrefixMatch needs paths of the type PathPrefix")
+            raise UnsupportedError(
+                field_path, "ReplacePrefixMatch needs paths of the type PathPrefix"
+            )
         for option, value in below(match.prefix).items():
-            accepted(option, value, where)
+            accepted(option, value, field_path)
 
 
-def backend_headers(raw: object, where: str) -> Options:
-    """Check an entry in `backendRefs`, and return the `headers` for its filters."""
-    texts = dict.fromkeys(("group", "kind", "namespace", "name"), str)
-    listed = fields_of(raw, where, port=int, weight=int, filters=list, **texts).get("filters", [])
-    filters = filters_of(listed, f"{where}.filters", only_headers=True)
+def backend_headers(raw: object, field_path: str) -> Options:
+    """Validate an entry in `backendRefs`, and return the header edits that its filters ask for."""
+    text_fields = dict.fromkeys(("group", "kind", "namespace", "name"), str)
+    raw_filters = fields_of(raw, field_path, port=int, weight=int, filters=list, **text_fields).get(
+        "filters", []
+    )
+    filters = filters_of(raw_filters, f"{field_path}.filters", only_headers=True)
     return dict(filters.options.get("headers", {}))
 
 
-def _timeouts(raw: object, where: str) -> Options:
-    options = {"request": "timeout", "backendRequest": "try_timeout"}
+def _timeouts(raw: object, field_path: str) -> Options:
+    option_names = {"request": "timeout", "backendRequest": "try_timeout"}
     return {
-        options[key]: _duration(options[key], text, f"{where}.{key}")
-        for key, text in fields_of(raw, where, request=str, backendRequest=str).items()
+        option_names[key]: _duration(option_names[key], text, f"{field_path}.{key}")
+        for key, text in fields_of(raw, field_path, request=str, backendRequest=str).items()
     }
 
 
-def _retry(raw: object, where: str) -> Options:
-    """Return the options for `retry`. Every route tries again if it cannot connect."""
-    asked = fields_of(raw, where, codes=list, attempts=int, backoff=str)
+def _retry(raw: object, field_path: str) -> Options:
+    """Return the route options for a rule's `retry`.
+
+    Without `codes` there are no options, as every route already retries if it cannot connect.
+    """
+    retry = fields_of(raw, field_path, codes=list, attempts=int, backoff=str)
     options = {
         "retry_on": [
-            accepted("retry_on", each, f"{where}.codes") for each in asked.get("codes", ())
+            accepted("retry_on", status, f"{field_path}.codes") for status in retry.get("codes", ())
         ],
-        "retries": min(asked.get("attempts", 1), RETRIES_MAX),
-        "retry_backoff": _duration("retry_backoff", asked.get("backoff", "0s"), f"{where}.backoff"),
+        "retries": min(retry.get("attempts", 1), RETRIES_MAX),
+        "retry_backoff": _duration(
+            "retry_backoff", retry.get("backoff", "0s"), f"{field_path}.backoff"
+        ),
     }
-    return options if asked.get("codes") and asked.get("attempts", 1) > 0 else {}
+    return options if retry.get("codes") and retry.get("attempts", 1) > 0 else {}
 
 
-def duration_ms(text: str, where: str) -> int:
+def duration_ms(text: str, field_path: str) -> int:
     """Parse a GEP-2257 duration, such as `1m30s`, into milliseconds."""
     if not re.fullmatch(f"(?:{_DURATION_PART}){{1,4}}", text):
-        raise unexpected(where, "a duration, such as 500ms or 1m30s", text)
+        raise unexpected(field_path, "a duration, such as 500ms or 1m30s", text)
     return sum(int(count) * _UNITS_MS[unit] for count, unit in re.findall(_DURATION_PART, text))
 
 
-def _duration(option: str, text: str, where: str) -> str:
-    total_ms = duration_ms(text, where)
-    return accepted(option, f"{total_ms}ms" if total_ms % 1_000 else f"{total_ms // 1_000}s", where)
+def _duration(option: str, text: str, field_path: str) -> str:
+    """Convert a duration of the Gateway API into a valid value for the route option `option`."""
+    total_ms = duration_ms(text, field_path)
+    return accepted(
+        option, f"{total_ms}ms" if total_ms % 1_000 else f"{total_ms // 1_000}s", field_path
+    )

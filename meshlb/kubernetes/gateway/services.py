@@ -1,11 +1,11 @@
-"""Gives each Gateway a Service, which leads from an address of its own to ports of the nodes.
+"""Gives each Gateway its own Service, which forwards from its address to ports on meshlb's nodes.
 
-Two Gateways may both want port 443, so each one's Service maps 443 to a different port of the
-nodes. The Service is the only record of that port, so all nodes agree on it.
+Two Gateways may both want port 443, so each one's Service maps 443 to a different target port on
+the nodes. The Service is the only record of that port, so all nodes agree on it.
 
-These Services are copies of the *model*, the Service that `kubernetes.gateway_service` names. They
-are reconciled in *rounds*. A round lists the Services again, creates or patches one for each
-Gateway, and deletes one only after asking the API server for its Gateway.
+These Services are copies of a template: the Service that `kubernetes.gateway_service` names. One
+node reconciles them periodically. Each time it lists the Services again, and creates or patches one
+for each Gateway. It deletes a Service only after asking the API server for that Service's Gateway.
 """
 
 import hashlib
@@ -29,32 +29,46 @@ from meshlb.kubernetes.mirror import Mirror, summarize
 from meshlb.model import Address
 
 PORT_COOLDOWN_S: Final = 3_600.0
-"""How long a port stays unused after a Gateway has had it. A kube-proxy or a node that lags behind
-would send the clients of one Gateway to the other."""
+"""How long a target port stays unused after a Gateway has released it.
+
+Otherwise a kube-proxy or a node that lags behind would send the old Gateway's clients to the new
+Gateway.
+"""
 
 COOLING_PORTS_MAX: Final = 128
-"""A namespace reuses its own released ports once this many rest, so it cannot exhaust the range."""
+"""The most ports that one namespace may have in cooldown.
+
+From then on it reuses its own released ports, so that it cannot exhaust the range.
+"""
 
 ROUND_EVERY_S: Final = 1.0
-"""The shortest time between two rounds."""
+"""The shortest time between two reconciliations."""
 
 ROUND_AFTER_S_MAX: Final = 30.0
-"""The longest time between two rounds while there are Gateways, as the mirror does not have all
-parts of a Service. After a failure, the pause doubles up to this."""
+"""The longest time between two reconciliations while there are Gateways.
+
+Watching is not enough, because the node's cache of the cluster's objects does not have all fields
+of a Service. After a failure, the back-off doubles up to this time.
+"""
 
 _UID_LABEL: Final = "meshlb.io/gateway-uid"
 _CLASS_ANNOTATION: Final = "meshlb.io/gateway-class"
 _COPIED_ANNOTATION: Final = "meshlb.io/copied-annotations"
+"""The annotation that lists the annotations copied from the template, for their later removal."""
 _COPIED_SPEC: Final = (
     *("type", "selector", "ipFamilyPolicy", "ipFamilies", "sessionAffinity", "trafficDistribution"),
     *("externalTrafficPolicy", "internalTrafficPolicy", "allocateLoadBalancerNodePorts"),
     *("loadBalancerClass", "loadBalancerSourceRanges"),
 )
+"""The fields of the template's `spec` that each Gateway's Service gets."""
 _NOT_COPIED: Final = re.compile(
     r"helm\.sh/|argoproj\.io/|fluxcd\.io/|^kubectl\.|^external-dns\.|^meshlb\.io/|loadBalancerIPs$"
     r"|[-./](?:name|hostname|id|ips?|ipv[46]|addresses|eip-allocations|status|sharing-key)$"
 )
-"""The annotations that name one address or load balancer, or the tool that owns a Service."""
+"""Matches the annotations that are not copied from the template.
+
+They name one particular address or load balancer, or the tool that owns a Service.
+"""
 
 _RESTRICTING: Final = re.compile(
     r"[-./](?:acl|firewall|security-groups?|allowed|source|subnet|network|vpc|vswitch)-[a-z]+$"
@@ -64,22 +78,25 @@ _RESTRICTING: Final = re.compile(
 log = structlog.get_logger()
 
 
-def service_name(model: Name, gateway: Name, uid: str) -> Name:
-    """Return the name of a Gateway's Service, which is a copy of `model`."""
-    digest = hashlib.blake2b(f"{model.name} {uid}".encode(), digest_size=6).hexdigest()
-    words = f"{model.name[:20]}-{gateway.namespace}-{gateway.name}".replace(".", "-")
-    return Name(model.namespace, f"{words[:50]}-{digest}")
+def service_name(template: Name, gateway: Name, uid: str) -> Name:
+    """Return the name of a Gateway's Service, given that of the template and the Gateway's `uid`.
+
+    The name is cut to fit the 63 characters that Kubernetes allows, and a hash keeps it unique.
+    """
+    digest = hashlib.blake2b(f"{template.name} {uid}".encode(), digest_size=6).hexdigest()
+    readable_part = f"{template.name[:20]}-{gateway.namespace}-{gateway.name}".replace(".", "-")
+    return Name(template.namespace, f"{readable_part[:50]}-{digest}")
 
 
 class _CoolingPort(NamedTuple):
-    """A released port: the namespace of its last Gateway, and when others may have it."""
+    """A port in cooldown: the namespace of its last Gateway, and when others may have it."""
 
     namespace: str
     free_at: float
 
 
 class PortChooser:
-    """Chooses the ports of the nodes for Gateways."""
+    """Chooses the target ports on meshlb's nodes for the Services of Gateways."""
 
     def __init__(self, ports: range) -> None:
         """Choose among `ports`."""
@@ -94,95 +111,109 @@ class PortChooser:
             self._cooldowns[port] = _CoolingPort(namespace, now + PORT_COOLDOWN_S)
 
     def choose(self, seed: str, namespace: str, taken: Collection[int], now: float) -> int | None:
-        """Return a free port, or None.
+        """Return a port for a Gateway of `namespace`, or None if none is free.
 
-        `seed` spreads the ports, for a node that has just started and knows no cooldowns.
+        The search starts at a position that depends on `seed`. That makes it unlikely that a node
+        which has just started, and so knows no cooldowns, chooses a port that was recently in use.
         """
         self._cooldowns = {
-            port: rest for port, rest in self._cooldowns.items() if rest.free_at > now
+            port: cooldown for port, cooldown in self._cooldowns.items() if cooldown.free_at > now
         }
         own_cooling = [
             port
-            for port, rest in self._cooldowns.items()
-            if rest.namespace == namespace and port not in taken
+            for port, cooldown in self._cooldowns.items()
+            if cooldown.namespace == namespace and port not in taken
         ]
         if len(own_cooling) >= COOLING_PORTS_MAX:
             return own_cooling[0]
+
         start = int.from_bytes(hashlib.blake2b(seed.encode()).digest()) % len(self.ports)
-        spread = chain(self.ports[start:], self.ports[:start])
-        free = (port for port in spread if port not in taken and port not in self._cooldowns)
+        candidates = chain(self.ports[start:], self.ports[:start])
+        free = (port for port in candidates if port not in taken and port not in self._cooldowns)
+        # As a last resort, reuse a port that this namespace has released itself.
         return next(chain(free, own_cooling), None)
 
 
 class GatewayServices:
-    """Writes the Services of Gateways.
+    """Creates, updates and deletes the Services of Gateways.
 
     Attributes:
-        fault: the errors of the last finished round in one line; empty if there were none.
+        fault: the errors of the last finished reconciliation, in one line; empty if it had none.
     """
 
     def __init__(self, mirror: Mirror, settings: Settings) -> None:
-        """Start watching the namespace of `gateway_service`, the model for all these Services."""
+        """Start watching the namespace of `gateway_service`, the template for all these Services.
+
+        `mirror` is the node's cache of Kubernetes objects, which watches keep up to date.
+        """
         assert settings.kubernetes is not None
         self._mirror = mirror
         self._settings = settings.kubernetes
         assert self._settings.gateway_service is not None
         self._model = Name(*self._settings.gateway_service.split("/"))
         self._path = SERVICES.path(self._model.namespace)
-        first, last = map(int, self._settings.gateway_ports.split("-"))
-        self._chooser = PortChooser(range(first, last + 1))
-        tables = (settings.admin, settings.redis_clients, settings.cluster, *settings.listeners)
+
+        first_port, last_port = map(int, self._settings.gateway_ports.split("-"))
+        self._chooser = PortChooser(range(first_port, last_port + 1))
+        servers = (settings.admin, settings.redis_clients, settings.cluster, *settings.listeners)
         binds = chain(
-            (each.bind for each in tables if each), settings.dns.bind if settings.dns else ()
+            (server.bind for server in servers if server), settings.dns.bind if settings.dns else ()
         )
-        self._own_ports = {each.port for each in binds if isinstance(each, Address)}
+        self._own_ports = {bind.port for bind in binds if isinstance(bind, Address)}
+        """The ports that the node's own configuration binds, which no Gateway may get."""
+
         self._next_round_at = 0.0
-        """When a round is due even if no Gateway changes; 0 for as soon as possible."""
+        """When to reconcile even if no Gateway changes; 0 for as soon as possible."""
         self._backoff_s = ROUND_EVERY_S
-        """The time from a failed round to the next; it doubles while rounds keep failing."""
+        """The delay after a failed reconciliation; it doubles while they keep failing."""
         self._round_errors: list[str] = []
-        """The errors that the round in progress has met so far."""
+        """The errors that the reconciliation in progress has met so far."""
         self.fault = ""
         mirror.permanent.add((SERVICES, self._model.namespace))
         mirror.follow([(SERVICES, self._model.namespace)])
 
     async def run(self, gateways: Callable[[], Mapping[Name, Gateway] | None]) -> None:
-        """Keep the Services current until cancelled; `gateways` is None if another node writes."""
-        previous_needs = None
+        """Keep the Services up to date until cancelled.
+
+        `gateways` returns the current Gateways, or None while another node writes the Services.
+        """
+        previous_ports = None
         self._mirror.listeners.append(self._note_change)
         try:
             while True:
-                wanted = gateways()
-                needs = {
+                current_gateways = gateways()
+                required_ports = {
                     name: (gateway.manifest["uid"], gateway.ports)
-                    for name, gateway in (wanted or {}).items()
+                    for name, gateway in (current_gateways or {}).items()
                 }
                 retry_after_s = 0.0
-                if wanted is None:
+                if current_gateways is None:
                     self.fault = ""
-                    self._next_round_at = 0.0
-                elif needs != previous_needs or trio.current_time() >= self._next_round_at:
-                    retry_after_s = await self._try_round(wanted)
-                previous_needs = needs
+                    self._next_round_at = 0.0  # Reconcile as soon as this node becomes the writer.
+                elif required_ports != previous_ports or trio.current_time() >= self._next_round_at:
+                    retry_after_s = await self._try_round(current_gateways)
+                previous_ports = required_ports
                 await trio.sleep(max(retry_after_s, ROUND_EVERY_S))
         finally:
             self._mirror.listeners.remove(self._note_change)
 
     def _note_change(self, kind: Kind, name: Name, old: Object | None, new: Object | None) -> None:
-        """Ask for a round when a Service changes, and release the ports that it has lost."""
+        """Reconcile soon when a Service changes, and release the target ports that it has lost."""
         if kind is not SERVICES or name.namespace != self._model.namespace:
             return
         self._next_round_at = 0.0
+        # In the cache, a Service that was made for a Gateway has its name under "gateway".
         if old is not None and "gateway" in old:
             new_targets = (new or {}).get("targets", {})
             for port in set(old["targets"].values()) - set(new_targets.values()):
                 self._release(port, old["gateway"])
 
     def _release(self, port: int, gateway: str) -> None:
+        """Start the cooldown of a target port; `gateway` is its last user, as `NAMESPACE/NAME`."""
         self._chooser.release(port, gateway.partition("/")[0], trio.current_time())
 
     async def _try_round(self, gateways: Mapping[Name, Gateway]) -> float:
-        """Do a round if one is needed; return the API server's `Retry-After` in seconds, or 0."""
+        """Reconcile if that is needed; return the API server's `Retry-After` in seconds, or 0."""
         self._next_round_at = math.inf
         self._round_errors = []
         was_failing = bool(self.fault)
@@ -214,41 +245,55 @@ class GatewayServices:
         else:
             self._backoff_s = ROUND_EVERY_S
         delay_s = self._backoff_s if self._round_errors else ROUND_AFTER_S_MAX
-        # A change or a conflict during this round may have asked for the next one already.
+        # A change or a conflict during this reconciliation may have asked for the next one already.
         self._next_round_at = min(self._next_round_at, trio.current_time() + delay_s)
 
     async def _round(self, gateways: Mapping[Name, Gateway]) -> None:
         """Write a Service for each of `gateways`, and delete those that are no longer used."""
-        listed, _ = await self._mirror.api.list(self._path, {}, lambda whole: whole)
-        services = {Name.of(each): each for each in listed}
-        if (model := services.get(self._model)) is None:
+        all_services, _ = await self._mirror.api.list(self._path, {}, lambda untrimmed: untrimmed)
+        services = {Name.of(service): service for service in all_services}
+        if (template := services.get(self._model)) is None:
             raise ApiError(f"there is no Service {self._model}; see `kubernetes.gateway_service`")
-        copies = (each for each in listed if _UID_LABEL in each["metadata"].get("labels", {}))
-        uses = Counter(port for each in (model, *copies) for port in _targets(each).values())
-        uses.update(self._own_ports)
-        # Both map the name of a Service to the name of its Gateway.
-        made = {name: owner for name, each in services.items() if (owner := self._owner_of(each))}
+
+        # Count the users of each target port: the template, its copies, and the node itself.
+        copies = (
+            service
+            for service in all_services
+            if _UID_LABEL in service["metadata"].get("labels", {})
+        )
+        port_uses = Counter(
+            port for service in (template, *copies) for port in _targets(service).values()
+        )
+        port_uses.update(self._own_ports)
+
+        # Both map the name of a Service to the name of its owner, which is a Gateway.
+        existing = {
+            name: owner for name, service in services.items() if (owner := self._owner_of(service))
+        }
         wanted = {
             service_name(self._model, owner, gateway.manifest["uid"]): owner
             for owner, gateway in gateways.items()
         }
-        per_namespace = Counter(owner.namespace for owner in made.values())
+
+        per_namespace = Counter(owner.namespace for owner in existing.values())
         for name, owner in wanted.items():
             with self._writing(owner):
                 if not gateways[owner].ports:
-                    continue  # It keeps its address while it is refused.
-                if name not in made:
+                    continue  # A refused Gateway keeps its Service, and so its address.
+                if name not in existing:
+                    # Services that are still to be deleted count towards the quota too.
                     per_namespace[owner.namespace] += 1
                     if per_namespace[owner.namespace] > self._settings.gateways_per_namespace:
                         raise ApiError("those of its namespace's earlier Gateways still exist", 403)
-                await self._write(owner, gateways[owner], model, services.get(name), uses)
-        for name in made.keys() - wanted.keys():
-            with self._writing(made[name]):
-                await self._delete_if_unused(made[name], services[name])
+                await self._write(owner, gateways[owner], template, services.get(name), port_uses)
+
+        for name in existing.keys() - wanted.keys():
+            with self._writing(existing[name]):
+                await self._delete_if_unused(existing[name], services[name])
 
     @contextmanager
     def _writing(self, gateway: Name) -> Iterator[None]:
-        """Record a refusal that concerns only one Gateway, so that it holds up no other."""
+        """Record and swallow an error that concerns only `gateway`, so that the others go on."""
         try:
             yield
         except ApiError as error:
@@ -268,33 +313,50 @@ class GatewayServices:
         namespace, _, name = annotation.partition("/")
         owner = Name(namespace, name)
         uid = metadata.get("labels", {}).get(_UID_LABEL, "")
+        # The annotation is trusted only if the Service also has the name that we would give it.
         return owner if Name.of(service) == service_name(self._model, owner, uid) else None
 
     async def _write(
-        self, owner: Name, gateway: Gateway, model: Object, old: Object | None, uses: Counter[int]
+        self,
+        owner: Name,
+        gateway: Gateway,
+        template: Object,
+        old: Object | None,
+        port_uses: Counter[int],
     ) -> None:
-        """Create or patch a Gateway's Service; `uses` counts the users of each port of a node."""
-        before = _targets(old) if old else {}
-        ports = {p: self._port_for(owner, gateway, before.get(p), uses) for p in gateway.ports}
-        new = _copy_of(model, owner, gateway, ports)
+        """Create or patch a Gateway's Service.
+
+        Args:
+            owner: the name of `gateway`.
+            old: its existing Service, if it has one.
+            port_uses: the number of users of each target port.
+        """
+        old_targets = _targets(old) if old else {}
+        new_targets = {
+            port: self._port_for(owner, gateway, old_targets.get(port), port_uses)
+            for port in gateway.ports
+        }
+        new = _copy_of(template, owner, gateway, new_targets)
         if old is None:
             await self._mirror.api.create(self._path, new)
             log.info("Service of a Gateway created", gateway=str(owner), service=str(Name.of(new)))
-        elif changes := _changes(old, new):
-            for port in {*before.values()} - {*ports.values()}:
+        elif patch := _changes(old, new):
+            for port in {*old_targets.values()} - {*new_targets.values()}:
                 self._release(port, str(owner))
-            await self._mirror.api.patch(f"{self._path}/{Name.of(old).name}", changes)
+            await self._mirror.api.patch(f"{self._path}/{Name.of(old).name}", patch)
 
-    def _port_for(self, owner: Name, gateway: Gateway, old: int | None, uses: Counter[int]) -> int:
-        """Return the `old` port if it can stay, or else a new one, which is added to `uses`."""
-        if old is not None and old in self._chooser.ports and uses[old] == 1:
-            return old
+    def _port_for(
+        self, owner: Name, gateway: Gateway, old_port: int | None, port_uses: Counter[int]
+    ) -> int:
+        """Return `old_port` if it can stay; else choose a target port and add it to `port_uses`."""
+        if old_port is not None and old_port in self._chooser.ports and port_uses[old_port] == 1:
+            return old_port
         port = self._chooser.choose(
-            gateway.manifest["uid"], owner.namespace, uses, trio.current_time()
+            gateway.manifest["uid"], owner.namespace, port_uses, trio.current_time()
         )
         if port is None:
             raise ApiError("no port is free; widen `kubernetes.gateway_ports`", 403)
-        uses[port] += 1
+        port_uses[port] += 1
         return port
 
     async def _delete_if_unused(self, owner: Name, service: Object) -> None:
@@ -302,13 +364,23 @@ class GatewayServices:
         api = self._mirror.api
         metadata = service["metadata"]
         if "deletionTimestamp" in metadata:
-            return
+            return  # It is being deleted already.
+
+        # Ask the API server itself, as the cache may lag behind. `collection.group` has the
+        # version of the API in which this cluster serves Gateways.
         query = {"fieldSelector": f"metadata.name={owner.name}"}
-        known = self._mirror.covering(GATEWAYS, owner.namespace)
-        path = GATEWAYS.path(owner.namespace, known.group if known else "")
-        found, _ = await api.list(path, query, GATEWAYS.reduce)
-        made_for = metadata["labels"][_UID_LABEL], metadata["annotations"].get(_CLASS_ANNOTATION)
-        if all((each["uid"], each["spec"].get("gatewayClassName")) != made_for for each in found):
+        collection = self._mirror.covering(GATEWAYS, owner.namespace)
+        path = GATEWAYS.path(owner.namespace, collection.group if collection else "")
+        gateways, _ = await api.list(path, query, GATEWAYS.reduce)
+        uid_and_class = (
+            metadata["labels"][_UID_LABEL],
+            metadata["annotations"].get(_CLASS_ANNOTATION),
+        )
+        is_unused = all(
+            (gateway["uid"], gateway["spec"].get("gatewayClassName")) != uid_and_class
+            for gateway in gateways
+        )
+        if is_unused:
             for port in _targets(service).values():
                 self._release(port, str(owner))
             await api.delete(f"{self._path}/{metadata['name']}", uid=metadata["uid"])
@@ -317,35 +389,43 @@ class GatewayServices:
 
 
 def _targets(service: Object) -> dict[int, int]:
-    """Return the port of the nodes to which each port of a Service leads."""
-    return {each["port"]: each.get("targetPort") for each in service["spec"].get("ports") or ()}
+    """Map each port of a Service to its `targetPort`."""
+    return {entry["port"]: entry.get("targetPort") for entry in service["spec"].get("ports") or ()}
 
 
-def _copy_of(model: Object, owner: Name, gateway: Gateway, ports: Mapping[int, int]) -> Object:
-    """Return a Gateway's Service. Its annotations may be what keeps a load balancer internal."""
-    given = model["metadata"]
+def _copy_of(template: Object, owner: Name, gateway: Gateway, ports: Mapping[int, int]) -> Object:
+    """Return the manifest of a Gateway's Service; `ports` maps its ports to their target ports.
+
+    Most of the template's annotations are copied: they may be what keeps a load balancer internal.
+    """
+    template_metadata = template["metadata"]
     uid = gateway.manifest["uid"]
-    copied = {
-        k: v
-        for k, v in given.get("annotations", {}).items()
-        if _RESTRICTING.search(k) or not _NOT_COPIED.search(k)
+    copied_annotations = {
+        key: value
+        for key, value in template_metadata.get("annotations", {}).items()
+        if _RESTRICTING.search(key) or not _NOT_COPIED.search(key)
     }
     return {
         "metadata": {
-            **service_name(Name.of(model), owner, uid)._asdict(),
+            **service_name(Name.of(template), owner, uid)._asdict(),
             "labels": {_UID_LABEL: uid, f"{GROUP}/gateway-name": owner.name[:63].rstrip(".-")},
             "annotations": {
-                **copied,
+                **copied_annotations,
                 GATEWAY_ANNOTATION: str(owner),
                 _CLASS_ANNOTATION: gateway.manifest["spec"]["gatewayClassName"],
-                _COPIED_ANNOTATION: " ".join(sorted(copied)),
+                _COPIED_ANNOTATION: " ".join(sorted(copied_annotations)),
             },
             "ownerReferences": [
-                {"apiVersion": "v1", "kind": "Service", "name": given["name"], "uid": given["uid"]}
+                {
+                    "apiVersion": "v1",
+                    "kind": "Service",
+                    "name": template_metadata["name"],
+                    "uid": template_metadata["uid"],
+                }
             ],
         },
         "spec": {
-            **{key: model["spec"].get(key) for key in _COPIED_SPEC},
+            **{key: template["spec"].get(key) for key in _COPIED_SPEC},
             "ports": [
                 {"name": f"port-{port}", "port": port, "targetPort": target}
                 for port, target in sorted(ports.items())
@@ -355,22 +435,37 @@ def _copy_of(model: Object, owner: Name, gateway: Gateway, ports: Mapping[int, i
 
 
 def _changes(old: Object, new: Object) -> Object:
-    """Return the merge patch from `old` to `new`, or nothing. What others have added stays.
+    """Return the merge patch that turns the Service `old` into `new`; empty if none is needed.
 
-    In a merge patch, None removes a key. So `dict.fromkeys(earlier) | wanted` replaces a mapping.
+    Labels and annotations that others have added stay. In a merge patch, None removes a key, so
+    `dict.fromkeys(old_keys) | new_mapping` replaces a mapping.
     """
-    was, now = old["metadata"], new["metadata"]
-    spec = {
+    old_metadata = old["metadata"]
+    new_metadata = new["metadata"]
+    spec_patch = {
         key: new["spec"][key] for key in _COPIED_SPEC if new["spec"][key] != old["spec"].get(key)
     }
-    if spec.get("selector"):
-        spec["selector"] = dict.fromkeys(old["spec"].get("selector", ())) | spec["selector"]
+    if spec_patch.get("selector"):
+        spec_patch["selector"] = (
+            dict.fromkeys(old["spec"].get("selector", ())) | spec_patch["selector"]
+        )
     if _targets(old) != _targets(new):
-        spec["ports"] = new["spec"]["ports"]  # The API server keeps the `nodePort` of each name.
-    has_all = all(now[key].items() <= was.get(key, {}).items() for key in ("labels", "annotations"))
-    if "deletionTimestamp" in was or (has_all and not spec):
+        # This replaces the whole list, but the API server keeps the `nodePort` of each named port.
+        spec_patch["ports"] = new["spec"]["ports"]
+
+    is_metadata_current = all(
+        new_metadata[key].items() <= old_metadata.get(key, {}).items()
+        for key in ("labels", "annotations")
+    )
+    if "deletionTimestamp" in old_metadata or (is_metadata_current and not spec_patch):
         return {}
-    earlier = was.get("annotations", {}).get(_COPIED_ANNOTATION, "").split()
-    annotations = dict.fromkeys(earlier) | now["annotations"]
-    metadata = {**now, "annotations": annotations, "resourceVersion": was["resourceVersion"]}
-    return {"metadata": metadata, "spec": spec}
+
+    previously_copied = old_metadata.get("annotations", {}).get(_COPIED_ANNOTATION, "").split()
+    annotations = dict.fromkeys(previously_copied) | new_metadata["annotations"]
+    # With `resourceVersion`, the patch fails if the Service has changed since it was listed.
+    metadata = {
+        **new_metadata,
+        "annotations": annotations,
+        "resourceVersion": old_metadata["resourceVersion"],
+    }
+    return {"metadata": metadata, "spec": spec_patch}

@@ -1,7 +1,7 @@
-"""The status of each kind of object, and how it is merged with the one that the object has.
+"""Builds the `status` of each kind of Gateway API object, and merges it into the existing one.
 
-Several controllers may write to one status. The entries and conditions of the others stay where
-they are, and a condition keeps its timestamp until it changes between true and false.
+Several controllers may write to one status. The entries and conditions of the other controllers
+stay where they are, and a condition keeps its timestamp until it changes between true and false.
 """
 
 from collections.abc import Iterable, Mapping
@@ -25,7 +25,10 @@ ENTRIES_MAX: Final = {"parents": 32, "ancestors": 16, "addresses": 16}
 """The longest lists that the API accepts in a status; further entries are left out."""
 
 MESSAGE_CHARACTERS_MAX: Final = 2_000
-"""Where the message of a condition is cut; it may quote an object, and each parent repeats it."""
+"""The length at which the message of a condition is cut.
+
+A message may quote an object, and is repeated for each parent of a route.
+"""
 
 FEATURES: Final = (
     *("Gateway", "HTTPRoute", "GRPCRoute", "ReferenceGrant"),
@@ -37,64 +40,75 @@ FEATURES: Final = (
 )
 
 _BAD_IF_TRUE: Final = ("Conflicted", "PartiallyInvalid", "OverlappingTLSConfig")
+"""The types of conditions for which "True" reports a fault."""
 _OWN_TYPES: Final = ("Accepted", "Programmed", "ResolvedRefs", *_BAD_IF_TRUE)
+"""The types of conditions that this controller manages; it leaves all others alone."""
 
 
 def of_class(fault: Fault | None) -> Object:
     """Return the status of one of the controller's GatewayClasses."""
-    features = [{"name": each} for each in sorted(set(FEATURES))]
+    features = [{"name": feature} for feature in sorted(set(FEATURES))]
     return {"conditions": [_condition("Accepted", fault)], "supportedFeatures": features}
 
 
-def of_gateway(name: Name, gateway: Gateway, attached: Mapping[tuple[Name, str], int]) -> Object:
-    """Return the status of a Gateway."""
-    refused = gateway.faults.get("Accepted")
-    idle = gateway.faults.get("Programmed")
-    accepted = _condition("Accepted", refused)
-    invalid = [each.name for each in gateway.listeners if "Accepted" in each.faults]
-    if invalid and not refused:
+def of_gateway(
+    name: Name, gateway: Gateway, attached_counts: Mapping[tuple[Name, str], int]
+) -> Object:
+    """Return the status of a Gateway.
+
+    `attached_counts` has the number of accepted routes, keyed by (Gateway, name of its listener).
+    """
+    refusal = gateway.faults.get("Accepted")
+    programmed_fault = gateway.faults.get("Programmed")
+    accepted = _condition("Accepted", refusal)
+    invalid = [listener.name for listener in gateway.listeners if "Accepted" in listener.faults]
+    if invalid and not refusal:
         fault = Fault("ListenersNotValid", f"see the status of the listeners {', '.join(invalid)}")
         accepted = _condition("Accepted", fault)
+        # Despite that reason, the Gateway is accepted as long as one of its listeners is valid.
         accepted["status"] = str(len(invalid) < len(gateway.listeners))
-    programmed = _condition("Programmed", idle)
+    programmed = _condition("Programmed", programmed_fault)
+
     return {
         "conditions": [accepted, programmed],
         "addresses": [
-            {"type": "IPAddress" if as_ip(each) else "Hostname", "value": each}
-            for each in gateway.addresses[: ENTRIES_MAX["addresses"]]
+            {"type": "IPAddress" if as_ip(address) else "Hostname", "value": address}
+            for address in gateway.addresses[: ENTRIES_MAX["addresses"]]
         ],
         "listeners": [
-            _of_listener(each, attached.get((name, each.name), 0)) for each in gateway.listeners
+            _of_listener(listener, attached_counts.get((name, listener.name), 0))
+            for listener in gateway.listeners
         ],
     }
 
 
-def _of_listener(listener: GatewayListener, attached: int) -> Object:
+def _of_listener(listener: GatewayListener, attached_count: int) -> Object:
+    # These three conditions are reported even if they have no fault.
     faults = {"Accepted": None, "Programmed": None, "ResolvedRefs": None, **listener.faults}
     return {
         "name": listener.name,
-        "supportedKinds": [{"group": GROUP, "kind": each} for each in listener.kinds],
-        "attachedRoutes": attached,
-        "conditions": [_condition(*each) for each in faults.items()],
+        "supportedKinds": [{"group": GROUP, "kind": kind} for kind in listener.kinds],
+        "attachedRoutes": attached_count,
+        "conditions": [_condition(*type_and_fault) for type_and_fault in faults.items()],
     }
 
 
 def of_route(route: RouteFindings) -> Object:
     """Return the controller's part of the status of a route."""
     parents = []
-    for each in route.parents:
+    for parent in route.parents:
         conditions = [
-            _condition("Accepted", each.refused, "; ".join(route.notes)),
+            _condition("Accepted", parent.refused, "; ".join(route.notes)),
             _condition("ResolvedRefs", route.unresolved),
         ]
-        if route.partly_invalid and not each.refused:
+        if route.partly_invalid and not parent.refused:
             conditions.append(_condition("PartiallyInvalid", route.partly_invalid))
-        parents.append({"parentRef": _reference(each.reference), "conditions": conditions})
+        parents.append({"parentRef": _reference(parent.reference), "conditions": conditions})
     return {"parents": parents}
 
 
 def of_policy(by_gateway: Mapping[Name, PolicyFindings]) -> Object:
-    """Return the controller's part of the status of a policy that these Gateways use."""
+    """Return the controller's part of a policy's status: one entry per Gateway using it."""
     return {
         "ancestors": [
             {
@@ -109,15 +123,19 @@ def of_policy(by_gateway: Mapping[Name, PolicyFindings]) -> Object:
     }
 
 
-def _reference(given: Object) -> Object:
-    return {"group": GROUP, "kind": "Gateway", **given}
+def _reference(reference: Object) -> Object:
+    """Return a reference to a Gateway, with the defaults for `group` and `kind` filled in."""
+    return {"group": GROUP, "kind": "Gateway", **reference}
 
 
-def _condition(subject: str, fault: Fault | None, note: str = "") -> dict[str, str]:
-    reason, message = fault or (subject, note)
+def _condition(condition_type: str, fault: Fault | None, note: str = "") -> dict[str, str]:
+    """Return a status condition that reports `fault`, or else success with the message `note`."""
+    reason, message = fault or (condition_type, note)
+    has_fault = fault is not None
+    is_true = has_fault if condition_type in _BAD_IF_TRUE else not has_fault
     return {
-        "type": subject,
-        "status": str((fault is not None) == (subject in _BAD_IF_TRUE)),
+        "type": condition_type,
+        "status": str(is_true),
         "reason": reason,
         "message": message[:MESSAGE_CHARACTERS_MAX],
     }
@@ -125,7 +143,13 @@ def _condition(subject: str, fault: Fault | None, note: str = "") -> dict[str, s
 
 @dataclass(frozen=True, slots=True)
 class StatusMerge:
-    """Merges the status that a controller wants into that of one object, at the time `now`."""
+    """Merges the status that this controller wants into the current status of one object.
+
+    Attributes:
+        controller: our `controllerName`, which marks our entries in lists that controllers share.
+        manifest: the object, with its current status.
+        now: the `lastTransitionTime` for conditions that change.
+    """
 
     controller: str
     manifest: Object
@@ -134,48 +158,60 @@ class StatusMerge:
     def changes(self, wanted: Object) -> Object:
         """Return the fields of the status that have to be replaced; each is a list."""
         changed = {}
-        for key, own in wanted.items():
+        for key, wanted_entries in wanted.items():
             old = self.manifest["status"].get(key) or []
-            new = own
+            new = wanted_entries
             if key == "conditions":
-                new = self._conditions(old, own)
+                new = self._conditions(old, wanted_entries)
             elif key == "listeners":
-                by_name = {each.get("name"): each for each in old}
-                new = [self._entry(by_name.get(each["name"], {}), each) for each in own]
+                by_name = {listener.get("name"): listener for listener in old}
+                new = [
+                    self._entry(by_name.get(listener["name"], {}), listener)
+                    for listener in wanted_entries
+                ]
             elif key in ("parents", "ancestors"):
-                new = self._shared(old, own, f"{key[:-1]}Ref")[: ENTRIES_MAX[key]]
+                reference_key = f"{key[:-1]}Ref"  # `parentRef` or `ancestorRef`
+                new = self._shared(old, wanted_entries, reference_key)[: ENTRIES_MAX[key]]
             if new != old:
                 changed[key] = new
         return changed
 
     def _shared(self, old: Iterable[Object], wanted: Iterable[Object], key: str) -> list[Object]:
-        """Replace our entries in a list that controllers share; the field `key` identifies each."""
+        """Replace our entries in a list that controllers share, and keep those of the others.
+
+        The field `key` identifies an entry. Our entries that are not in `wanted` are removed.
+        """
 
         def identity(entry: Object) -> str:
             return repr(sorted(entry.get(key, {}).items()))
 
-        own = {identity(each): {**each, "controllerName": self.controller} for each in wanted}
+        # Each entry is popped when it replaces an old one. Those that remain are appended.
+        ours = {identity(entry): {**entry, "controllerName": self.controller} for entry in wanted}
         merged = []
-        for each in old:
-            if each.get("controllerName") != self.controller:
-                merged.append(each)
-            elif (new := own.pop(identity(each), None)) is not None:
-                merged.append(self._entry(each, new))
-        return [*merged, *(self._entry({}, each) for each in own.values())]
+        for old_entry in old:
+            if old_entry.get("controllerName") != self.controller:
+                merged.append(old_entry)
+            elif (new_entry := ours.pop(identity(old_entry), None)) is not None:
+                merged.append(self._entry(old_entry, new_entry))
+        return [*merged, *(self._entry({}, entry) for entry in ours.values())]
 
     def _entry(self, old: Object, wanted: Object) -> Object:
         conditions = self._conditions(old.get("conditions") or (), wanted["conditions"])
         return {**wanted, "conditions": conditions}
 
     def _conditions(self, old: Iterable[Object], wanted: Iterable[Object]) -> list[Object]:
-        stamp = {"observedGeneration": self.manifest["generation"], "lastTransitionTime": self.now}
-        own = {each["type"]: {**each, **stamp} for each in wanted}
+        """Replace our conditions in `old` with those in `wanted`, and keep those of other types."""
+        common_fields = {
+            "observedGeneration": self.manifest["generation"],
+            "lastTransitionTime": self.now,
+        }
+        ours = {condition["type"]: {**condition, **common_fields} for condition in wanted}
         merged = list[Object]()
-        for each in old:
-            if (new := own.pop(each.get("type"), None)) is not None:
-                if new["status"] == each.get("status"):
-                    new["lastTransitionTime"] = each.get("lastTransitionTime", self.now)
+        for condition in old:
+            if (new := ours.pop(condition.get("type"), None)) is not None:
+                if new["status"] == condition.get("status"):
+                    new["lastTransitionTime"] = condition.get("lastTransitionTime", self.now)
                 merged.append(new)
-            elif each.get("type") not in _OWN_TYPES:
-                merged.append(each)
-        return [*merged, *own.values()]
+            elif condition.get("type") not in _OWN_TYPES:
+                merged.append(condition)
+        return [*merged, *ours.values()]

@@ -1,9 +1,9 @@
-"""Finds the objects of the Gateway API whose status is outdated, and updates one when asked.
+"""Finds the Gateway API objects whose status is outdated, and writes the new status on request.
 
 To prevent wrong and endless writes, a status is written only for the generation that was
 translated, and only over the version of the object that it was merged with. A write is not repeated
 if the API server drops some fields, as it does with older CRDs. Only objects that have changed are
-compared. `reports` decides when to write.
+compared. The module `reports` decides when to write.
 """
 
 from http import HTTPStatus
@@ -26,7 +26,13 @@ _WITH_STATUS: Final = ("GatewayClass", "Gateway", *ROUTE_KINDS, *POLICY_KINDS)
 
 
 class _Update(NamedTuple):
-    """A pending status patch: the object's version, a hash of the wanted status, the changes."""
+    """A status patch that has yet to be written.
+
+    Attributes:
+        version: the `resourceVersion` of the object that the patch was made for.
+        digest: a hash of the wanted status, and of the object's UID and generation.
+        changes: the fields of the status that have to be replaced.
+    """
 
     version: str
     digest: int
@@ -34,55 +40,64 @@ class _Update(NamedTuple):
 
 
 class StatusUpdates:
-    """The status of all objects of the Gateway API.
+    """Tracks which Gateway API objects need a new status, and writes it.
 
     Attributes:
         outdated: the objects to update, each with a digest of the status that it should have.
     """
 
     def __init__(self, mirror: Mirror, settings: KubernetesSettings) -> None:
-        """Follow the changes in `mirror`, which must not have these objects yet."""
+        """Subscribe to `mirror`, the node's cache of Kubernetes objects.
+
+        The cache must not have any Gateway API objects yet, as only its changes are noticed.
+        """
         self._mirror = mirror
         self._controller = settings.gateway_controller or ""
         self._findings = GatewayFindings()
         self._policies: PolicyUses = {}
         self._changed: set[ObjectId] = set()
+        """The objects that have changed, or whose findings have, since they were last compared."""
         self._written: dict[ObjectId, tuple[int, tuple[str, str]]] = {}
-        """The digest of each object's latest write, and its versions before and after it."""
+        """For each object's latest write: its digest, and the object's versions before and after.
+        """
         self.outdated: dict[ObjectId, int] = {}
         mirror.listeners.append(self._note_change)
 
     def _note_change(self, kind: Kind, name: Name, _: Object | None, new: Object | None) -> None:
         if kind.name not in _WITH_STATUS:
             return
-        about = ObjectId(kind.name, name)
+        object_id = ObjectId(kind.name, name)
         if new is None:
-            self._changed.discard(about)
-            self._written.pop(about, None)
-            self.outdated.pop(about, None)
+            self._changed.discard(object_id)
+            self._written.pop(object_id, None)
+            self.outdated.pop(object_id, None)
         else:
-            self._changed.add(about)
+            self._changed.add(object_id)
 
     async def compare(self, findings: GatewayFindings) -> None:
-        """Bring `outdated` up to date."""
+        """Bring `outdated` up to date with `findings`, the outcome of the latest translation."""
         if findings is not self._findings:
-            old = self._findings
+            old_findings = self._findings
             policies = policies_in(findings)
-            gateways = set(differing(old.gateways, findings.gateways))
-            gateways.update(name for name, _ in differing(old.attached, findings.attached))
+            changed_gateways = set(differing(old_findings.gateways, findings.gateways))
+            # The status of a Gateway includes the number of routes at each of its listeners.
+            changed_gateways.update(
+                name for name, _ in differing(old_findings.attached, findings.attached)
+            )
             self._changed.update(
-                (ObjectId("Gateway", name) for name in gateways),
-                differing(old.routes, findings.routes),
+                (ObjectId("Gateway", name) for name in changed_gateways),
+                differing(old_findings.routes, findings.routes),
                 differing(self._policies, policies),
             )
             self._findings = findings
             self._policies = policies
-        for about in list(self._changed):
-            self._changed.discard(about)
-            if (update := self._update_for(about)) is None:
-                self.outdated.pop(about, None)
+
+        for object_id in list(self._changed):
+            self._changed.discard(object_id)
+            if (update := self._update_for(object_id)) is None:
+                self.outdated.pop(object_id, None)
             else:
-                self.outdated[about] = update.digest
+                self.outdated[object_id] = update.digest
             await trio.lowlevel.checkpoint()
 
     async def write(self, about: ObjectId) -> None:
@@ -96,55 +111,69 @@ class StatusUpdates:
         kind = GATEWAY_KINDS[about.kind]
         changes = update.changes
         path = f"{self._mirror.path_of(kind, about.name)}/status"
-        patch = {"metadata": {"resourceVersion": update.version}}
+        # With `resourceVersion`, the patch fails if the object has changed meanwhile.
+        precondition = {"metadata": {"resourceVersion": update.version}}
         try:
-            result = await self._mirror.api.patch(path, {**patch, "status": changes})
+            result = await self._mirror.api.patch(path, {**precondition, "status": changes})
         except ApiError as error:
             if kind is not GATEWAY_CLASSES or error.status != HTTPStatus.UNPROCESSABLE_ENTITY:
                 raise
-            # Experimental definitions before version 1.2 have the features in another form.
+            # Experimental CRDs before version 1.2 expect `supportedFeatures` in another form, so
+            # try again without it.
             changes = {**changes, "supportedFeatures": None}
-            result = await self._mirror.api.patch(path, {**patch, "status": changes})
-        if self._mirror.get(kind, about.name) is not None:
-            version = result.get("metadata", {}).get("resourceVersion", "")
-            self._written[about] = update.digest, (update.version, version)
+            result = await self._mirror.api.patch(path, {**precondition, "status": changes})
+
+        if self._mirror.get(kind, about.name) is not None:  # It may have been deleted meanwhile.
+            new_version = result.get("metadata", {}).get("resourceVersion", "")
+            self._written[about] = update.digest, (update.version, new_version)
             self._changed.add(about)
 
-    def _update_for(self, about: ObjectId) -> _Update | None:
-        manifest = self._mirror.get(GATEWAY_KINDS[about.kind], about.name)
-        if manifest is None or (wanted := self._wanted(about, manifest)) is None:
+    def _update_for(self, object_id: ObjectId) -> _Update | None:
+        """Return the patch that an object's status needs, or None if nothing is to be written."""
+        manifest = self._mirror.get(GATEWAY_KINDS[object_id.kind], object_id.name)
+        if manifest is None or (wanted := self._wanted(object_id, manifest)) is None:
             return None
         try:
             changes = status.StatusMerge(self._controller, manifest, timestamp()).changes(wanted)
-        except (TypeError, AttributeError):  # A definition without a schema allows any status.
-            empty = {**manifest, "status": {}}
-            changes = status.StatusMerge(self._controller, empty, timestamp()).changes(wanted)
+        except (TypeError, AttributeError):
+            # A CRD without a schema allows a status of any structure. Replace such a status.
+            without_status = {**manifest, "status": {}}
+            changes = status.StatusMerge(self._controller, without_status, timestamp()).changes(
+                wanted
+            )
         if not changes:
-            self._written.pop(about, None)
+            self._written.pop(object_id, None)
             return None
+
         digest = hash((manifest["uid"], manifest["generation"], repr(wanted)))
-        written, versions = self._written.get(about, (None, ()))
-        if written == digest and manifest["version"] in versions:
+        written_digest, versions = self._written.get(object_id, (None, ()))
+        # This status was written already. Either the cache has not seen that write yet, or the API
+        # server has dropped some fields; writing it again would not help.
+        if written_digest == digest and manifest["version"] in versions:
             return None
         return _Update(manifest["version"], digest, changes)
 
-    def _wanted(self, about: ObjectId, manifest: Object) -> Object | None:
-        """Return the status; None for another controller's object, or before its translation."""
+    def _wanted(self, object_id: ObjectId, manifest: Object) -> Object | None:
+        """Return the status that an object should have.
 
-        def is_latest(read: Object) -> bool:
-            return all(read[key] == manifest[key] for key in ("uid", "generation"))
+        Return None if it belongs to another controller, or its latest generation is not translated
+        yet.
+        """
 
-        if about.kind == "GatewayClass":
+        def is_latest(translated: Object) -> bool:
+            return all(translated[key] == manifest[key] for key in ("uid", "generation"))
+
+        if object_id.kind == "GatewayClass":
             is_own = manifest["spec"].get("controllerName") == self._controller
             return status.of_class(class_fault(manifest)) if is_own else None
-        if about.kind == "Gateway":
-            gateway = self._findings.gateways.get(about.name)
+        if object_id.kind == "Gateway":
+            gateway = self._findings.gateways.get(object_id.name)
             if gateway is None or not is_latest(gateway.manifest):
                 return None
-            return status.of_gateway(about.name, gateway, self._findings.attached)
-        if about.kind in POLICY_KINDS:
-            uses = self._policies.get(about, {})
-            is_translated = all(is_latest(each.manifest) for each in uses.values())
-            return status.of_policy(uses) if is_translated else None
-        route = self._findings.routes.get(about)
+            return status.of_gateway(object_id.name, gateway, self._findings.attached)
+        if object_id.kind in POLICY_KINDS:
+            by_gateway = self._policies.get(object_id, {})
+            is_translated = all(is_latest(findings.manifest) for findings in by_gateway.values())
+            return status.of_policy(by_gateway) if is_translated else None
+        route = self._findings.routes.get(object_id)
         return status.of_route(route) if route and is_latest(route.manifest) else None

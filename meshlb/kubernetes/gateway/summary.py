@@ -1,6 +1,7 @@
-"""Sums up what became of the objects of the Gateway API, for `meshlb status`, Events and the log.
+"""Summarises the translation of Gateway API objects for `meshlb status`, Events and the log.
 
-An object with faults is *partly applied* if some of it is still served, and otherwise *rejected*.
+An object with faults is reported as partly applied if some of it is still served, and otherwise as
+rejected.
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,33 +22,34 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.records import dataclass
 
 PolicyUses = Mapping[ObjectId, Mapping[Name, PolicyFindings]]
-"""What became of each policy at each Gateway whose routes lead to one of its Services."""
+"""The findings for each policy, at each Gateway whose routes lead to one of its Services."""
 
 log = structlog.get_logger()
 
 
 def policies_in(findings: GatewayFindings) -> PolicyUses:
-    """Return the policies in use. If one has a fault at any of its Services, that is reported."""
+    """Return the policies in use. One that is refused at any of its Services counts as refused."""
     uses: dict[ObjectId, dict[Name, PolicyFindings]] = {}
     for route in findings.routes.values():
         for policy in route.policies:
-            for gateway in (each.gateway for each in route.parents if not each.refused):
-                known = uses.setdefault(policy.id, {})
-                known[gateway] = max(
-                    known.get(gateway, policy), policy, key=lambda each: each.refused or ()
+            for gateway in (parent.gateway for parent in route.parents if not parent.refused):
+                by_gateway = uses.setdefault(policy.id, {})
+                # Any fault sorts after `()`, so a refusal is kept in preference to a success.
+                by_gateway[gateway] = max(
+                    by_gateway.get(gateway, policy), policy, key=lambda use: use.refused or ()
                 )
     return uses
 
 
 @dataclass(slots=True)
 class GatewaySummary:
-    """The controller's objects.
+    """The counts and faults of the Gateway API objects that belong to this controller.
 
     Attributes:
-        gateways, routes: how many are served.
-        rejected: why objects are not served.
-        notes: the parts of objects that have no effect.
-        uids: those of the objects in `rejected` and `notes`.
+        gateways, routes: how many Gateways and routes are served.
+        rejected: the objects that are not served at all, each with the reason.
+        notes: the objects that are served in part, each with its warnings.
+        uids: the Kubernetes UIDs of the objects in `rejected` and `notes`.
     """
 
     gateways: int = 0
@@ -62,56 +64,70 @@ class GatewaySummary:
         summary = cls()
         for name, gateway in findings.gateways.items():
             summary._add_gateway(ObjectId("Gateway", name), gateway)
-        for about, route in findings.routes.items():
-            if route.parents:
-                summary._add_route(about, route)
-        for about, uses in policies_in(findings).items():
-            worst = max(uses.values(), key=lambda each: each.refused or ())
-            texts = _messages([worst.refused, worst.unresolved])
-            summary._add(about, worst.manifest, texts, is_served=not worst.refused)
+        for object_id, route in findings.routes.items():
+            if route.parents:  # Otherwise the route is only for other controllers.
+                summary._add_route(object_id, route)
+        for object_id, uses in policies_in(findings).items():
+            worst = max(uses.values(), key=lambda use: use.refused or ())
+            messages = _messages([worst.refused, worst.unresolved])
+            summary._add(object_id, worst.manifest, messages, is_served=not worst.refused)
         return summary
 
     def log_changes(self, old: "GatewaySummary") -> None:
-        """Log the faults that are new."""
-        for about, reason in self.rejected.items():
-            if old.rejected.get(about) != reason:
-                log.warning("Gateway API object rejected", object=str(about), reason=reason)
-        for about, notes in self.notes.items():
-            if old.notes.get(about) != notes:
+        """Log the faults that are new since the summary `old`, and any change in the counts."""
+        for object_id, reason in self.rejected.items():
+            if old.rejected.get(object_id) != reason:
+                log.warning("Gateway API object rejected", object=str(object_id), reason=reason)
+        for object_id, notes in self.notes.items():
+            if old.notes.get(object_id) != notes:
                 log.warning(
-                    "Gateway API object only partly applied", object=str(about), notes=notes
+                    "Gateway API object only partly applied", object=str(object_id), notes=notes
                 )
         if (old.gateways, old.routes) != (self.gateways, self.routes):
             log.info("serving Gateway API objects", gateways=self.gateways, routes=self.routes)
 
-    def _add_gateway(self, about: ObjectId, gateway: Gateway) -> None:
-        texts = _messages(gateway.faults.values())
+    def _add_gateway(self, object_id: ObjectId, gateway: Gateway) -> None:
+        messages = _messages(gateway.faults.values())
         for listener in gateway.listeners:
-            own = _messages(listener.faults.values())
-            texts += [f"listener {listener.name}: {each}" for each in own if each not in texts]
-        is_served = any(each.scope is not None for each in gateway.listeners)
-        self.gateways += is_served
-        self._add(about, gateway.manifest, texts, is_served=is_served)
+            listener_messages = _messages(listener.faults.values())
+            # Leave out the messages that only repeat a fault of the Gateway itself.
+            messages += [
+                f"listener {listener.name}: {message}"
+                for message in listener_messages
+                if message not in messages
+            ]
+        is_served = any(listener.scope is not None for listener in gateway.listeners)
+        if is_served:
+            self.gateways += 1
+        self._add(object_id, gateway.manifest, messages, is_served=is_served)
 
-    def _add_route(self, about: ObjectId, route: RouteFindings) -> None:
-        texts = [f"Gateway {p.gateway}: {p.refused.message}" for p in route.parents if p.refused]
-        is_served = len(texts) < len(route.parents)
-        self.routes += is_served
-        if texts or route.unresolved or route.partly_invalid or route.notes:
+    def _add_route(self, object_id: ObjectId, route: RouteFindings) -> None:
+        messages = [
+            f"Gateway {parent.gateway}: {parent.refused.message}"
+            for parent in route.parents
+            if parent.refused
+        ]
+        is_served = len(messages) < len(route.parents)  # At least one parent accepts the route.
+        if is_served:
+            self.routes += 1
+        if messages or route.unresolved or route.partly_invalid or route.notes:
             if is_served:
-                texts += [*_messages([route.unresolved, route.partly_invalid]), *route.notes]
-            self._add(about, route.manifest, texts, is_served=is_served)
+                messages += [*_messages([route.unresolved, route.partly_invalid]), *route.notes]
+            self._add(object_id, route.manifest, messages, is_served=is_served)
 
-    def _add(self, about: ObjectId, manifest: Object, texts: list[str], *, is_served: bool) -> None:
-        if different := list(dict.fromkeys(texts)):
-            self.uids[about] = manifest["uid"]
+    def _add(
+        self, object_id: ObjectId, manifest: Object, messages: list[str], *, is_served: bool
+    ) -> None:
+        """Record an object's messages, if any: as notes if it is served, or else as a rejection."""
+        if unique_messages := list(dict.fromkeys(messages)):
+            self.uids[object_id] = manifest["uid"]
             if is_served:
-                self.notes[about] = different
+                self.notes[object_id] = unique_messages
             else:
-                self.rejected[about] = "; ".join(different)
+                self.rejected[object_id] = "; ".join(unique_messages)
 
 
 def _messages(faults: Iterable[Fault | None]) -> list[str]:
-    """Return the messages, except those that every new Gateway has for a moment."""
-    passing = ("Pending", "AddressNotAssigned")
-    return [each.message for each in faults if each and each.reason not in passing]
+    """Return the messages of `faults`, except those that every new Gateway has for a moment."""
+    transient_reasons = ("Pending", "AddressNotAssigned")
+    return [fault.message for fault in faults if fault and fault.reason not in transient_reasons]

@@ -1,9 +1,9 @@
-"""Builds one route table for a host that both Ingress objects and Gateway routes serve.
+"""Builds one routing table for a host that both Ingress objects and Gateway API routes serve.
 
 Suppose an Ingress has `/` and an HTTPRoute `/api`. The route goes directly before the first Ingress
 path that covers it, here `/`, so it takes requests from that path only. It goes last if that path
-is in another namespace, restricts access, redirects, or is the same path; see `_why_kept` and
-decision 80.
+is in another namespace, restricts access, redirects, or is the same path. See `_why_kept`, and
+docs/adr/0080-each-host-has-one-table-of-routes.md.
 """
 
 import re
@@ -17,13 +17,24 @@ from meshlb.kubernetes.translation import locations
 from meshlb.kubernetes.translation.objects import Options
 
 Notes = dict[ObjectId, dict[str, bool]]
-"""Object -> {note: whether it reports that a route takes requests from an Ingress}."""
+"""The warnings for each object's status, each with a flag that marks it as important.
 
+The flag is True if a warning reports that a route takes requests from an Ingress. Such warnings are
+shown first.
+"""
+
+# Recognises an Ingress's path expression that is just a case-insensitive literal prefix.
 _plain_expression = re.compile(r"\(\?i\)\^([\w/.-]*)", re.ASCII).fullmatch
 
 
 class RouteEntry(NamedTuple):
-    """A match of an HTTPRoute or a GRPCRoute; `is_exact` if the object asks for just one path."""
+    """One match of an HTTPRoute or a GRPCRoute, as an entry for a host's routing table.
+
+    Attributes:
+        owner: the HTTPRoute or GRPCRoute.
+        is_exact: whether the owner asks for just one path. `settings.exact` can be set without
+            that, because replacing a prefix also makes an exact route.
+    """
 
     owner: ObjectId
     settings: RouteSettings
@@ -42,47 +53,76 @@ class RouteEntry(NamedTuple):
 def merged(
     paths: Sequence[IngressEntry], routes: Sequence[RouteEntry], notes: Notes
 ) -> tuple[RouteSettings, ...]:
-    """Return the merged table for HTTP or for HTTPS; record in `notes` who wins each overlap."""
-    table = [(at, True, each.settings) for at, each in enumerate(paths)]
-    refusals: list[tuple[int, str, str]] = []
-    pattern = next((each for each in paths if "path_regex" in each.match), None)
+    """Merge the `paths` of Ingress objects and `routes` into one table, for HTTP or for HTTPS.
+
+    For each overlap, a warning in `notes` says which object gets the requests.
+    """
+    # A row is (position, is an Ingress path, settings). So a route sorts directly before the
+    # Ingress path with the same position, and goes last with the position `len(paths)`.
+    rows = [(position, True, entry.settings) for position, entry in enumerate(paths)]
+    # (position, namespace, literal prefix) of the routes so far that refuse a range of paths.
+    refusing_routes: list[tuple[int, str, str]] = []
+    regex_path = next((entry for entry in paths if "path_regex" in entry.match), None)
+
     for route in routes:
-        start = route.beginning
+        prefix = route.beginning
         namespace = route.owner.name.namespace
-        at = next((n for n, e in enumerate(paths) if _covers(e.match, route, start)), len(paths))
-        own = notes.setdefault(route.owner, {})
-        if at < len(paths):
-            ingress = ObjectId("Ingress", paths[at].owner)
-            why = _why_kept(paths[at], route)
-            if any(n > at and of == namespace and start.startswith(s) for n, of, s in refusals):
-                why = why or "a rule that is not served may match it too"
-            if why:
-                own[f"the {ingress} keeps {start}, because {why}"], at = False, len(paths)
+        position = next(
+            (index for index, entry in enumerate(paths) if _covers(entry.match, route, prefix)),
+            len(paths),
+        )
+        route_notes = notes.setdefault(route.owner, {})
+        if position < len(paths):
+            ingress = ObjectId("Ingress", paths[position].owner)
+            reason = _why_kept(paths[position], route)
+            # A route must not overtake a refusing one of higher precedence that it may overlap.
+            if any(
+                other_position > position
+                and other_namespace == namespace
+                and prefix.startswith(other_prefix)
+                for other_position, other_namespace, other_prefix in refusing_routes
+            ):
+                reason = reason or "a rule that is not served may match it too"
+            if reason:
+                route_notes[f"the {ingress} keeps {prefix}, because {reason}"] = False
+                position = len(paths)
             else:
-                own[f"it takes {start} from the {ingress}, whose annotations do not apply"] = True
-                notes.setdefault(ingress, {})[f"path {start}: the {route.owner} takes it"] = True
-        elif pattern is not None:
-            own[f"the regular expressions of the Ingress {pattern.owner} come first"] = False
+                note = f"it takes {prefix} from the {ingress}, whose annotations do not apply"
+                route_notes[note] = True
+                notes.setdefault(ingress, {})[f"path {prefix}: the {route.owner} takes it"] = True
+        elif regex_path is not None:
+            note = f"the regular expressions of the Ingress {regex_path.owner} come first"
+            route_notes[note] = False
+
         if route.settings.refuse and not route.is_exact:
-            refusals.append((at, namespace, start))
-        table.append((at, False, route.settings))
-    return tuple(each for _, _, each in sorted(table, key=lambda each: each[:2]))
+            refusing_routes.append((position, namespace, prefix))
+        rows.append((position, False, route.settings))
+    return tuple(settings for _, _, settings in sorted(rows, key=lambda row: row[:2]))
 
 
-def _covers(match: Options, route: RouteEntry, start: str) -> bool:
-    """Return whether a path of an Ingress is certain to match all requests of `route`."""
-    text = match.get("path", "")
-    if match.get("exact"):
-        return route.is_exact and text == start
-    if "*" in text:
-        return start.startswith(text.rstrip("*"))
+def _covers(ingress_match: Options, route: RouteEntry, route_prefix: str) -> bool:
+    """Return whether a path of an Ingress is certain to match all requests of `route`.
+
+    Args:
+        ingress_match: the route options that match the Ingress's path.
+        route_prefix: the literal prefix of all paths that `route` matches.
+    """
+    ingress_path = ingress_match.get("path", "")
+    if ingress_match.get("exact"):
+        return route.is_exact and ingress_path == route_prefix
+    if "*" in ingress_path:
+        return route_prefix.startswith(ingress_path.rstrip("*"))
     if route.is_exact:
-        return locations.matches(match, start)
-    if "path_regex" in match:
-        plain = _plain_expression(match["path_regex"])
-        return plain is not None and start.lower().startswith(plain[1].lower())
+        return locations.matches(ingress_match, route_prefix)
+    if "path_regex" in ingress_match:
+        literal = _plain_expression(ingress_match["path_regex"])
+        return literal is not None and route_prefix.lower().startswith(literal[1].lower())
+
+    # Compare whole segments. The prefix `/api` of a plain path ends at a segment's end, but with a
+    # wildcard or a regular expression it may continue, as in `/apis`.
     has_whole_segments = "*" not in (route.settings.path or "*")
-    return (start + "/" * has_whole_segments).startswith(f"{text}/")
+    separator = "/" if has_whole_segments else ""
+    return (route_prefix + separator).startswith(f"{ingress_path}/")
 
 
 def _why_kept(entry: IngressEntry, route: RouteEntry) -> str:
@@ -103,11 +143,15 @@ def access_rules_among(
 ) -> Iterator[IngressEntry]:
     """Yield the access-restricted `paths` of hostless Ingresses, which `routes` must not bypass.
 
-    Such a path is served only if its namespace has one of `routes` with a pool; else it gets 403.
+    Such a path is served as usual only if one of `routes` from its namespace has a pool; otherwise
+    it answers 403. If none of `routes` has a pool, there is nothing to protect.
     """
-    namespaces = {each.owner.name.namespace for each in routes if each.settings.pools}
-    for each in paths if namespaces else ():
-        if each.is_restricted and each.owner.namespace in namespaces:
-            yield each
-        elif each.is_restricted:
-            yield each._replace(settings=RouteSettings.model_validate(each.match | {"refuse": 403}))
+    namespaces = {route.owner.name.namespace for route in routes if route.settings.pools}
+    if not namespaces:
+        return
+    for entry in paths:
+        if entry.is_restricted and entry.owner.namespace in namespaces:
+            yield entry
+        elif entry.is_restricted:
+            forbidden = RouteSettings.model_validate(entry.match | {"refuse": 403})
+            yield entry._replace(settings=forbidden)

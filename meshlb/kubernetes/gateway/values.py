@@ -1,7 +1,9 @@
-"""Checks the values in a rule of a route.
+"""Validates the fields and values in a rule of an HTTPRoute or a GRPCRoute.
 
-A cluster's definitions may be newer than this code, or check less. So a field that is not known
-here is refused: it may be one that keeps clients out.
+A cluster's CRDs may be newer than this code, or validate less. So a field that is not known here is
+refused rather than ignored: it may be one that keeps clients out.
+
+A field path, such as `rules[0].filters[1]`, tells the user which field an error is about.
 """
 
 from collections.abc import Iterator
@@ -17,53 +19,66 @@ T = TypeVar("T")
 
 
 class UnsupportedError(Exception):
-    """A rule cannot be served because of its field `where`."""
+    """A rule cannot be served because of one of its fields; `fault` is for the route's status."""
 
     def __init__(self, where: str, advice: str, reason: str = "UnsupportedValue") -> None:
         self.fault = Fault(reason, f"{where}: {advice}")
         super().__init__(self.fault.message)
 
 
-def unexpected(where: str, expected: str, found: object) -> UnsupportedError:
-    """Return the error for a value that is not among those `expected`."""
-    shown = "nothing" if found is None else repr(found)[:SHOWN_CHARACTERS_MAX]
-    return UnsupportedError(where, f"expected {expected}, but found {shown}")
+def unexpected(field_path: str, expected: str, found: object) -> UnsupportedError:
+    """Return the error to raise when a field has the value `found` instead of `expected`."""
+    found_text = "nothing" if found is None else repr(found)[:SHOWN_CHARACTERS_MAX]
+    return UnsupportedError(field_path, f"expected {expected}, but found {found_text}")
 
 
-def fields_of(raw: object, where: str, /, **types: type) -> Object:
-    """Return `raw` if it is an object with only these fields, each of its type."""
+def fields_of(raw: object, field_path: str, /, **types: type) -> Object:
+    """Return `raw` if it is a JSON object whose fields are all in `types`, and have these types.
+
+    Fields may be missing. Anything else raises `UnsupportedError`.
+    """
     if not isinstance(raw, dict):
-        raise unexpected(where, "an object", raw)
+        raise unexpected(field_path, "an object", raw)
     for name, value in raw.items():
         if name not in types:
-            raise UnsupportedError(f"{where}.{name}", "meshlb does not support it; remove it")
+            raise UnsupportedError(f"{field_path}.{name}", "meshlb does not support it; remove it")
         if type(value) is not types[name]:
-            raise unexpected(f"{where}.{name}", f"the type {types[name].__name__}", value)
+            raise unexpected(f"{field_path}.{name}", f"the type {types[name].__name__}", value)
     return raw
 
 
 def named_values(
-    entries: list[Any], where: str, /, *, heeds_case: bool = False, **types: type
+    entries: list[Any], field_path: str, /, *, heeds_case: bool = False, **types: type
 ) -> Iterator[Object]:
-    """Yield the checked `{name, value}` entries of a list, skipping repeated names."""
-    names = set()
+    """Validate a list of `{name, value}` entries, and yield the first entry for each name.
+
+    Args:
+        heeds_case: whether names that differ only in case are different names.
+        types: the further fields that an entry may have, with their types.
+    """
+    seen_names = set()
     for entry in entries:
-        if not fields_of(entry, where, name=str, value=str, **types).keys() >= {"name", "value"}:
-            raise UnsupportedError(where, "expected a name and a value in each entry")
+        fields = fields_of(entry, field_path, name=str, value=str, **types)
+        if not fields.keys() >= {"name", "value"}:
+            raise UnsupportedError(field_path, "expected a name and a value in each entry")
         if not entry["name"].isprintable():
-            raise unexpected(where, "a printable name", entry["name"])
-        if (name := entry["name"] if heeds_case else entry["name"].lower()) not in names:
-            names.add(name)
+            raise unexpected(field_path, "a printable name", entry["name"])
+        name = entry["name"] if heeds_case else entry["name"].lower()
+        if name not in seen_names:
+            seen_names.add(name)
             yield entry
 
 
 def accepted(option: str, value: T, where: str) -> T:
-    """Return `value` if a route's `option` accepts it; for a list, as one of its entries."""
-    kind = kind_of(RouteSettings, option)
+    """Return `value` if meshlb's route option `option` accepts it; else raise `UnsupportedError`.
+
+    If the option is a list, `value` is checked as one of its entries.
+    """
+    value_kind = kind_of(RouteSettings, option)
     try:
-        kind.read(value, Path())
+        value_kind.read(value, Path())
     except ValueError as error:
-        if type(error) is ValueError:  # The others explain themselves.
-            raise unexpected(where, kind.allowed, value) from None
+        if type(error) is ValueError:  # Its subclasses carry a message that is fit for users.
+            raise unexpected(where, value_kind.allowed, value) from None
         raise UnsupportedError(where, str(error).removeprefix(".")) from None
     return value
