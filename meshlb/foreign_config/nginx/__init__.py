@@ -1,1 +1,1 @@
-"""Reads the configuration of nginx; `http` and `stream` are the places to begin."""
+"""Reads the configuration of nginx; the entry points are `http.read` and `stream.read`."""

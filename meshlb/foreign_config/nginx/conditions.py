@@ -1,16 +1,18 @@
 """Converts conditions of nginx into those of routes: `if`, `map`, `geo`, and names of servers.
 
 `if ($request_method = POST)` becomes a test of `method`. Variables that are constant for a
-listener, such as `$scheme`, are evaluated during the import.
+listener, such as `$scheme`, are evaluated during the import. A `Condition` is an OR of cases, and a
+case is an AND of criteria (see `routing.criteria`).
 
 A test that routes cannot express becomes an `unknown` criterion, which may or may not hold. Each
-condition is worked out twice: as routes approximate it, and *strictly*, where it is unknown for all
-requests for which that approximation may be wrong. Access rules follow the strict one.
+condition is worked out in two forms. The approximate form is the closest that routes can test. The
+strict form is unknown for all requests for which that approximation may be wrong. Access rules
+follow the strict form.
 
 `Variables` evaluates a server symbolically: `assign` follows each `set`, and `condition_of`
-converts an `if`. After `set $a 0; if ($request_method = POST) { set $a 1; }`, the `Values` of `$a`
-are `[(method is POST, "1"), (ALWAYS, "0")]`. A later `if ($a)` thus becomes "method is POST".
-`routing.criteria` defines conditions and their cases.
+converts an `if`. After `set $a 0; if ($request_method = POST) { set $a 1;
+}`, the `Values` of `$a` are `[(method is POST, "1"), (ALWAYS, "0")]`. A later `if ($a)` thus
+becomes "method is POST".
 """
 
 import contextlib
@@ -48,25 +50,30 @@ CASES_MAX: Final = 1_000
 
 WORK_MAX: Final = 5_000_000
 SNIPPET_WORK_MAX: Final = 20_000
-"""The most values and cases that are combined for a server, and for a snippet, which a node reads
-while it serves. After that, all conditions are unknown."""
+"""The most values and cases that are combined for a server, and for an Ingress snippet, which a
+node reads while it serves. Once this budget is spent, all conditions are unknown.
+"""
 
 STEPS_MAX: Final = 10
 TEXT_CHARACTERS_MAX: Final = 4_096
-"""The longest chain of maps, and the longest value of a variable. Beyond them it is unknown."""
+"""The longest chain of maps, and the longest value of a variable. A variable that exceeds either
+limit is unknown.
+"""
 
 METHODS: Final = (
     *("CONNECT", "COPY", "DELETE", "GET", "HEAD", "LOCK", "MKCOL", "MOVE", "OPTIONS", "PATCH"),
     *("POST", "PROPFIND", "PROPPATCH", "PUT", "TRACE", "UNLOCK"),
 )
-"""The methods that nginx knows. An expression may match some of them without naming them."""
+"""The methods that nginx knows. A regex may match some of them without naming them."""
 
 _ANY_CASE: Final = "=*"
 _HOST_PATTERN: Final = "hostnames"
-"""The operators by which a `map` compares its keys, in addition to those of `if`."""
+"""Made-up operators for how a `map` compares its keys, in addition to the operators of `if`:
+equality that ignores case, and a match of a wildcard host name.
+"""
 
 _OTHER: Final = "\0"
-"""Stands for all methods that are not named."""
+"""A stand-in for any method that is neither in `METHODS` nor named in a test."""
 
 _METHOD: Final = re.compile(r"\b[A-Z][A-Z_-]*\b", re.ASCII)
 _VARIABLE: Final = re.compile(r"\$(?:\{(\w+)\}|(\d|\w+))")
@@ -76,37 +83,50 @@ _OPTION_OF_VARIABLE: Final = {"http": "header", "cookie": "cookie", "arg": "quer
 _HOSTS: Final = ("host", "http_host", "server_name", "ssl_server_name")
 _PATHS: Final = ("request_uri", "uri")
 ADDRESSES: Final = ("binary_remote_addr", "realip_remote_addr", "remote_addr")
-"""Variables that have the address of the client."""
+"""The variables that have the client's address. The first is binary, the others are text."""
 
 _describes_request = re.compile(
     r"args|is_args|query_string|(?:document_|request_)?uri|request(?:_filename|_method)?|\d|-\w"
     r"|(?:http_)?host|(?:ssl_)?server_\w+|(?:arg|cookie|http)_\w+"
 ).fullmatch
+"""Matches a built-in variable about the request, a regex group, or a file test such as `-f`."""
+
 _is_of_module = re.compile(r"geoip|invalid_referer|jwt_|secure_link").match
 _names_client = re.compile(r"cookie|geo|invalid_referer|jwt|remote_|secure_link|ssl_client").search
+"""Finds a word that shows that a variable depends on who the client is."""
+
 names_login: Final = re.compile(
     r"(?i)auth(?!or\b)|block|denied|forbid|key\b|log-?in|passw|role|secret|sess|sign.?in|sso\b|token"
     r"|user(?!_agent)|\b40[13]\b"
 ).search
-"""Finds a word that suggests that a variable or an address is about access."""
+"""Finds a word that suggests that a variable or a URL is about access control."""
 
+# The following four are applied to the text of a regex in the nginx file.
 _ANY_REST: Final = re.compile(r"(?:\.\*|\(\.\*\))\$?\Z")
 _may_match_query = re.compile(r"^(?!\^)|(?<!\\)\.[*+{]|\[\^|\\[DSW]|\[[^]]*\?").search
+"""Finds what lets a regex reach into the query: a missing `^`, or a part that can match `?`."""
 _is_about_spelling = re.compile(r"\\\?|%|//|\\\.\\\.").search
+"""Finds a test for `?`, `%`, `//` or `..`, which needs the request target as it was sent."""
 _lists_words = re.compile(r"\^?(?:\((?:\?:)?)?\w{3,}(?:\|\w{3,})*\)?\$?").fullmatch
+"""Matches a regex that only lists words, such as `^(GET|POST)$`."""
 
 Values = Sequence[tuple[Condition, str]]
 """A variable's (condition, text) pairs. The first match applies; the last pair always matches."""
 
 
 class IfCondition(NamedTuple):
-    """A condition as routes approximate it, and strictly."""
+    """The condition of an `if`, in its two forms.
+
+    Attributes:
+        routed: the closest that routes can test.
+        strict: the same, but unknown for the requests for which nginx may decide differently.
+    """
 
     routed: Condition
     strict: Condition
 
     def within(self, other: Condition) -> "IfCondition":
-        """Return the condition that `other` holds as well."""
+        """Return this condition, narrowed to the requests that also meet `other`."""
         return IfCondition(all_of([other, self.routed]), all_of([other, self.strict]))
 
 
@@ -117,28 +137,41 @@ def unknown(variable: str, test: str = "") -> Condition:
 
 def certain(condition: Condition) -> Condition:
     """Return the cases of a condition that depend on nothing unknown."""
-    return tuple(case for case in condition if all(each.option != "unknown" for each in case))
+    return tuple(
+        case for case in condition if all(criterion.option != "unknown" for criterion in case)
+    )
 
 
 def possible(condition: Condition) -> Condition:
-    """Return the requests for which a condition may hold."""
-    return any_of((frozenset(e for e in case if e.option != "unknown"),) for case in condition)
+    """Return the requests for which a condition may hold, by dropping its unknown criteria."""
+    return any_of(
+        (frozenset(criterion for criterion in case if criterion.option != "unknown"),)
+        for case in condition
+    )
 
 
 def is_per_client(condition: Condition, *, surely: bool = False) -> bool:
-    """Return whether a condition may depend on who the client is, or `surely` does."""
+    """Return whether a condition may depend on who the client is.
+
+    This is a guess from the names of the tested variables, headers and cookies. An unknown variable
+    counts too, unless it merely describes the request. With `surely`, it counts only if its name
+    points to the client, and every test of a cookie counts.
+    """
     return any(
-        each.option.startswith(("from", "certificate"))
-        or names_login(each.name.replace("-", "_"))
-        or (each.option == "unknown" and not (surely or _describes_request(each.name)))
-        or (surely and _names_client(each.name if each.option == "unknown" else each.option))
+        criterion.option.startswith(("from", "certificate"))
+        or names_login(criterion.name.replace("-", "_"))
+        or (criterion.option == "unknown" and not (surely or _describes_request(criterion.name)))
+        or (
+            surely
+            and _names_client(criterion.name if criterion.option == "unknown" else criterion.option)
+        )
         for case in condition
-        for each in case
+        for criterion in case
     )
 
 
 def escaped(path: str) -> str:
-    """Return a path as routes spell it; nginx compares the decoded path."""
+    """Percent-encode a path as routes need it; nginx's files have the decoded path."""
     return re.sub(r"[^!-~]|[*?#%]", lambda letter: quote(letter[0]), path)
 
 
@@ -153,16 +186,17 @@ def known_at(port: int, *, has_tls: bool) -> dict[str, str]:
 
 
 def host_patterns(name: str) -> list[str]:
-    """Return the hosts of a route for a `server_name`; empty if it names none.
+    """Return the host patterns that routes need for a `server_name`; empty if there are none.
 
-    An expression keeps its `~`; see `host_criterion`.
+    A regex keeps its `~`; see `host_criterion`. nginx's `*.` covers subdomains of any depth, which
+    is `**.` in a route.
     """
     if name.startswith("~"):
         return [name] if hosts_of(name.lstrip("~*")) else []
     name = name.lower()
-    if re.fullmatch(r"\[[0-9a-f:.]+\]", name):
+    if re.fullmatch(r"\[[0-9a-f:.]+\]", name):  # An IPv6 address.
         return [name]
-    if name.startswith("."):
+    if name.startswith("."):  # `.a.test` stands for the domain and its subdomains.
         return [name[1:], f"**{name}"]
     if name == "_" or not re.fullmatch(r"(?:\*\.)?[\w-]+(?:\.[\w-]+)*(?:\.\*)?", name, re.ASCII):
         return []
@@ -171,8 +205,8 @@ def host_patterns(name: str) -> list[str]:
 
 def host_criterion(host: str) -> Criterion:
     """Return the criterion for one of the `host_patterns`."""
-    is_expression = host.startswith("~")
-    return Criterion("host_regex", host.lstrip("~*")) if is_expression else Criterion("host", host)
+    is_regex = host.startswith("~")
+    return Criterion("host_regex", host.lstrip("~*")) if is_regex else Criterion("host", host)
 
 
 def lookup_order(host: str) -> tuple[int, int]:
@@ -190,22 +224,29 @@ def lookup_order(host: str) -> tuple[int, int]:
 
 
 def written_in(block: Directive) -> Iterator[str]:
-    """Yield the variables that modules and named groups set in a block, except in its servers."""
-    for each in block.block or ():
-        names = re.findall(r"\(\?P?[<'](\w+)", each.text)
-        if each.name in ("keyval", "num_map", "split_clients"):
-            names += each.words[1:2]
-        elif each.name.endswith("_set") or each.name == "js_var":
-            names.append(each.value)
+    """Yield the variables that modules and named regex groups set in a block.
+
+    Nested blocks are searched too, except `server` blocks.
+    """
+    for directive in block.block or ():
+        names = re.findall(r"\(\?P?[<'](\w+)", directive.text)
+        if directive.name in ("keyval", "num_map", "split_clients"):
+            names += directive.words[1:2]
+        elif directive.name.endswith("_set") or directive.name == "js_var":
+            names.append(directive.value)
         elif block.name == "geoip2":
-            names.append(each.name)
+            names.append(directive.name)
         yield from (name.lstrip("$").lower() for name in names)
-        if each.name != "server":
-            yield from written_in(each)
+        if directive.name != "server":
+            yield from written_in(directive)
 
 
 class Variables:
-    """The variables of a request on its way through a server, as far as routes can test them."""
+    """The variables of a request on its way through a server, as far as routes can test them.
+
+    Where a method has `strictly`, it selects the strict form instead of the approximate one. The
+    strict form is unknown wherever routes may decide differently from nginx.
+    """
 
     def __init__(
         self,
@@ -215,16 +256,19 @@ class Variables:
         work: int = WORK_MAX,
         written: Container[str] = (),
     ) -> None:
-        """Read the blocks `map` and `geo`.
+        """Collect the `map` and `geo` blocks of `http`, and start with no `set` executed.
 
-        `known` has the variables with the same value for all requests, and `hidden` those for which
-        meshlb sees another value than nginx did. Modules or regex captures may overwrite those in
-        `written`, so their strict value is unknown. `work` is the budget; see `WORK_MAX`.
+        Args:
+            known: the variables that have the same value for all requests.
+            hidden: the variables for which meshlb sees another value than nginx did.
+            work: how much evaluation is allowed; see `WORK_MAX`.
+            written: the variables that modules or regex groups may overwrite, so that their
+                strict value is unknown.
         """
         self._maps = {
-            each.words[-1].lstrip("$").lower(): each
-            for each in http.all("geo", "map")
-            if each.words
+            block.words[-1].lstrip("$").lower(): block
+            for block in http.all("geo", "map")
+            if block.words
         }
         self._hidden = hidden
         self._written = written
@@ -232,7 +276,7 @@ class Variables:
         """The values of each `map` at its first use, which nginx keeps if its source changes."""
         self._texts: dict[str, frozenset[str]] = {}
         """The possible texts of each variable that only conditional `set`s define, including ""."""
-        self._work_left = [work]  # All branches share it.
+        self._work_left = [work]  # It is in a list, so that the copies from `branch` share it.
         # The key is (the variable's name, whether these are its strict values).
         self._assigned: dict[tuple[str, bool], Values] = {
             (name, strictly): [(ALWAYS, known[name])]
@@ -240,218 +284,288 @@ class Variables:
             for strictly in (False, True)
         }
         if version := known.get("ssl_protocol"):
-            older = unknown("ssl_protocol"), "TLSv1.2"
-            self._assigned["ssl_protocol", True] = [older, (ALWAYS, version)]
+            # The approximation assumes TLS 1.3, but a client may also use TLS 1.2.
+            tls12_value = unknown("ssl_protocol"), "TLSv1.2"
+            self._assigned["ssl_protocol", True] = [tls12_value, (ALWAYS, version)]
 
-    def branch(self, hidden: Container[str]) -> "Variables":
-        """Return a copy for the requests of one location."""
-        other = copy.copy(self)
-        other._assigned = dict(self._assigned)
-        other._texts = dict(self._texts)
-        other._hidden = hidden
-        other._cached = dict(self._cached)
-        return other
+    def branch(self, differing: Container[str]) -> "Variables":
+        """Return a copy for the requests of one location; see `__init__` for `differing`."""
+        duplicate = copy.copy(self)
+        duplicate._assigned = dict(self._assigned)
+        duplicate._texts = dict(self._texts)
+        duplicate._hidden = differing
+        duplicate._cached = dict(self._cached)
+        return duplicate
 
     def assign(self, name: str, text: str, where: IfCondition) -> None:
         """Do what `set` does, for the requests that meet `where`."""
         name = name.strip("${}").lower()
-        has_value = name in self._maps or _describes_request(name) or _is_of_module(name)
+        is_predefined = name in self._maps or _describes_request(name) or _is_of_module(name)
+        # Keep track of the variables that get their values only from conditional `set`s.
         if where.strict == ALWAYS:
             self._texts.pop(name, None)
-        elif name in self._texts or not (has_value or (name, True) in self._assigned):
+        elif name in self._texts or not (is_predefined or (name, True) in self._assigned):
             self._texts[name] = self._texts.get(name, frozenset([""])) | {text}
+
         for strictly, condition in ((False, where.routed), (True, where.strict)):
             try:
-                new = [(all_of([condition, at]), each) for at, each in self._values(text, strictly)]
-                if condition != ALWAYS and (has_value or (name, strictly) in self._assigned):
-                    new += self._values(f"${name}", strictly)
+                new_values = [
+                    (all_of([condition, value_condition]), value)
+                    for value_condition, value in self._values(text, strictly)
+                ]
+                # For all other requests, the variable keeps its previous value, or is empty.
+                if condition != ALWAYS and (is_predefined or (name, strictly) in self._assigned):
+                    new_values += self._values(f"${name}", strictly)
                 elif condition != ALWAYS:
-                    new.append((ALWAYS, ""))
+                    new_values.append((ALWAYS, ""))
             except TooManyCasesError:
-                new = [(ALWAYS, "${unknown}")]
-            self._assigned[name, strictly] = new
+                # An undefined variable makes later tests unknown.
+                new_values = [(ALWAYS, "${unknown}")]
+            self._assigned[name, strictly] = new_values
 
     def constants(self) -> dict[str, str]:
         """Return the variables that have the same text for all requests."""
-        single = (
+        first_values = (
             (name, values[0]) for (name, strictly), values in self._assigned.items() if not strictly
         )
-        return {name: text for name, (where, text) in single if where == ALWAYS and "$" not in text}
+        return {
+            name: text
+            for name, (where, text) in first_values
+            if where == ALWAYS and "$" not in text
+        }
 
-    def condition_of(self, test: Directive) -> IfCondition:
+    def condition_of(self, if_block: Directive) -> IfCondition:
         """Return the condition of an `if`."""
-        words = [*test.words] or [""]
+        # The parentheses are words of their own, or part of the first and the last word.
+        words = [*if_block.words] or [""]
         words[:1] = filter(None, [words[0].removeprefix("(")])
         words[-1:] = filter(None, ["".join(words[-1:]).removesuffix(")")])
-        text, operator, value = (*words, "", "", "")[:3]
-        found = [unknown(text.lstrip("!$"), test.text)] * 2
+        operand, operator, value = (*words, "", "", "")[:3]
+
+        # These are [approximate, strict]. Each stays unknown unless it is converted below.
+        forms = [unknown(operand.lstrip("!$"), if_block.text)] * 2
         for name in filter(_names_client, re.findall(r"\$\{?(\w+)", operator + value)):
-            found = [unknown(name, test.text)] * 2  # As in `-f /banned/$remote_addr`.
-        if _VARIABLE.fullmatch(text) and re.fullmatch(r"(?:!?(?:=|~\*?))?", operator):
+            forms = [unknown(name, if_block.text)] * 2  # As in `-f /banned/$remote_addr`.
+        if _VARIABLE.fullmatch(operand) and re.fullmatch(r"(?:!?(?:=|~\*?))?", operator):
             for strictly in (False, True):
                 with contextlib.suppress(TooManyCasesError, ExpressionError):
-                    if not self._is_set_elsewhere(text, operator, value):
-                        found[strictly] = self._test(text, operator, value, strictly)
-        return IfCondition(*found)
+                    if not self._is_set_elsewhere(operand, operator, value):
+                        forms[strictly] = self._test(operand, operator, value, strictly)
+        return IfCondition(*forms)
 
-    def may_read_raw_path(self, lines: Iterable[Directive]) -> bool:
-        """Return whether one of these lines, or any map, reads `$request_uri`."""
-        readers = (*lines, *self._maps.values())
-        return any("request_uri" in word.lower() for each in readers for word in each.words)
+    def may_read_raw_path(self, directives: Iterable[Directive]) -> bool:
+        """Return whether one of these directives, or any map, reads `$request_uri`."""
+        readers = (*directives, *self._maps.values())
+        return any(
+            "request_uri" in word.lower() for directive in readers for word in directive.words
+        )
 
     def _is_set_elsewhere(self, variable: str, operator: str, value: str) -> bool:
-        """Return whether no `set` can pass a test, so that a module or an unseen `map` must."""
+        """Return whether a test suggests that a variable is also set where the import cannot see.
+
+        That is so if only conditional `set`s define the variable, and none of its values passes the
+        test. The test then makes sense only if a module or an unseen `map` sets it too.
+        """
         texts = self._texts.get(variable.strip("${}").lower(), frozenset())
         self._spend(len(texts))
         return bool(texts) and not any(
-            "$" in each or _holds(operator.lstrip("!"), value, each) != ("!" in operator)
-            for each in texts
+            "$" in text or _holds(operator.lstrip("!"), value, text) != ("!" in operator)
+            for text in texts
         )
 
     def values_of(self, text: str, *, strictly: bool = False) -> Values:
-        """Return what a text may become; only variables of nginx itself are left in it."""
+        """Return the values that a text with variables can have, each with its condition.
+
+        Variables whose values only the running nginx knows, such as `$uri`, stay in the text.
+        """
         try:
-            found = self._values(text, strictly)
+            values = self._values(text, strictly)
         except TooManyCasesError:
             return [(ALWAYS, text)]
-        return [(where, re.sub(r"\$\{(\w+)\}(?!\w)", r"$\1", value)) for where, value in found]
+        return [(where, re.sub(r"\$\{(\w+)\}(?!\w)", r"$\1", value)) for where, value in values]
 
     def _spend(self, work: int) -> None:
+        """Deduct `work` from the budget; raise `TooManyCasesError` if that is used up."""
         self._work_left[0] -= work
         if self._work_left[0] < 0:
             raise TooManyCasesError
 
-    def _values(self, text: str, strictly: bool, steps: int = 0) -> Values:
-        """Expand the variables in `text`, in all combinations; `steps` is the depth of maps."""
-        found: Values = [(ALWAYS, "")]
+    def _values(self, text: str, strictly: bool, map_depth: int = 0) -> Values:
+        """Expand the variables in `text`, in all combinations; `map_depth` is the depth of maps."""
+        expanded: Values = [(ALWAYS, "")]
         for piece in filter(None, re.split(r"(\$\{\w+\}|\$\d|\$\w+)", text)):
-            values: Values = [(ALWAYS, piece)]
+            piece_values: Values = [(ALWAYS, piece)]
             if _VARIABLE.fullmatch(piece):
                 name = piece.strip("${}").replace("document_uri", "uri")
-                values = self._resolve(name.lower(), strictly, steps) or [(ALWAYS, f"${{{name}}}")]
-            self._spend(len(found) * len(values))
-            if len(found) * len(values) > CASES_MAX + 1:
+                # A variable that cannot be resolved stays in the text, as `${name}`.
+                piece_values = self._resolve(name.lower(), strictly, map_depth) or [
+                    (ALWAYS, f"${{{name}}}")
+                ]
+            self._spend(len(expanded) * len(piece_values))
+            if len(expanded) * len(piece_values) > CASES_MAX + 1:
                 raise TooManyCasesError
-            pairs = ((all_of([a, b]), prefix + rest) for a, prefix in found for b, rest in values)
-            found = [each for each in pairs if each[0]]
-            if any(len(value) > TEXT_CHARACTERS_MAX for _, value in found):
-                raise TooManyCasesError
-        return found
 
-    def _resolve(self, name: str, strictly: bool, steps: int) -> Values | None:
+            # Append each value of the piece to each text so far, and drop impossible combinations.
+            pairs = (
+                (all_of([prefix_condition, suffix_condition]), prefix + suffix)
+                for prefix_condition, prefix in expanded
+                for suffix_condition, suffix in piece_values
+            )
+            expanded = [pair for pair in pairs if pair[0]]
+            if any(len(value) > TEXT_CHARACTERS_MAX for _, value in expanded):
+                raise TooManyCasesError
+        return expanded
+
+    def _resolve(self, name: str, strictly: bool, map_depth: int) -> Values | None:
         """Return the values of a variable; None if only the running nginx knows them."""
         if strictly and name in self._written:
             return None
         if name not in self._maps or (name, strictly) in self._assigned:
             return self._assigned.get((name, strictly))
-        values = [*self._map_values(self._maps[name], strictly, steps + 1), (ALWAYS, "")]
+
+        # Without a default, a map gives an empty text. Values after an unconditional one are dead.
+        values = [*self._map_values(self._maps[name], strictly, map_depth + 1), (ALWAYS, "")]
         values = values[: [where for where, _ in values].index(ALWAYS) + 1]
-        return None if strictly and self._cached.setdefault(name, values) != values else values
+        # nginx caches a map at its first use. If the source has changed since, either value may
+        # be in force.
+        if strictly and self._cached.setdefault(name, values) != values:
+            return None
+        return values
 
     def _map_values(
-        self, block: Directive, strictly: bool, steps: int
+        self, block: Directive, strictly: bool, map_depth: int
     ) -> Iterator[tuple[Condition, str]]:
         """Yield the values of a `geo` or a `map`."""
-        if steps > STEPS_MAX:
+        if map_depth > STEPS_MAX:
             raise TooManyCasesError
+        # A `geo` may leave out its source, and then looks up the client's address.
         source = block.value if block.words[1:] else "$remote_addr"
         if block.name == "geo":
-            is_plain = all(network(name) or name == "default" for name in block.names)
-            is_hidden = strictly and source[1:] in self._hidden
-            if is_hidden or not is_plain or source[1:] not in ADDRESSES[1:]:
-                yield ALWAYS, "${geo}"
-            for value, lines in _networks(block):
-                yield addresses(name for name, _ in lines) or NEVER, value
+            has_only_networks = all(network(name) or name == "default" for name in block.names)
+            address_differs = strictly and source[1:] in self._hidden
+            if address_differs or not has_only_networks or source[1:] not in ADDRESSES[1:]:
+                yield ALWAYS, "${geo}"  # An undefined variable makes tests of the value unknown.
+            for value, entries in _networks(block):
+                yield addresses(name for name, _ in entries) or NEVER, value
             return
-        if block.last("include"):
+
+        if block.last("include"):  # The file is missing, so its entries are unknown.
             yield unknown(source[1:], block.text), "${0}"
         for operator, key, text in _entries(block):
-            where = self._test(source, operator, key, strictly, steps) if operator else ALWAYS
+            key_matches = (
+                self._test(source, operator, key, strictly, map_depth) if operator else ALWAYS
+            )
             if operator.startswith("~") and self._test("", operator, key, strictly) == ALWAYS:
-                # nginx tries no expression on an empty value.
-                where = all_of([where, self._test(source, "!=", "", strictly, steps)])
-            for condition, value in self._values(text, strictly, steps):
-                yield all_of([where, condition]), value
+                # This regex matches an empty value, but nginx tries no regex on one.
+                key_matches = all_of(
+                    [key_matches, self._test(source, "!=", "", strictly, map_depth)]
+                )
+            for condition, value in self._values(text, strictly, map_depth):
+                yield all_of([key_matches, condition]), value
 
     def _test(
-        self, text: str, operator: str, value: str, strictly: bool, steps: int = 0
+        self, text: str, operator: str, value: str, strictly: bool, map_depth: int = 0
     ) -> Condition:
-        """Return the condition that a text with variables passes a test."""
+        """Return the condition under which `text operator value` is true.
+
+        `text` may have variables, and `operator` may be negated, as in `!~`.
+        """
         if operator in ("=", "!=") and "$" in value:
-            (_, value), *others = self._values(value, strictly, steps)
-            if others or "$" in value:
+            # Routes can compare only with a constant, so `value` has to expand to a single one.
+            (_, value), *further_values = self._values(value, strictly, map_depth)
+            if further_values or "$" in value:
                 return all_of(
-                    unknown(e.strip("${}"), text + operator + value) for e in (text, value)
+                    unknown(operand.strip("${}"), text + operator + value)
+                    for operand in (text, value)
                 )
-        found = NEVER
-        for where, actual in reversed(self._values(text, strictly, steps)):
+
+        # The first value whose condition holds is in force, so build the result from the last.
+        result = NEVER
+        for where, actual in reversed(self._values(text, strictly, map_depth)):
             passes = self._passes(actual, operator.removeprefix("!"), value, strictly)
             passes = negated(passes) if operator.startswith("!") else passes
-            if passes != ALWAYS and found != NEVER:
-                self._spend(sum(map(len, where)) * sum(map(len, found)))
-                found = all_of([negated(where), found])
-            found = any_of([all_of([where, passes]), found])
-            if len(found) > CASES_MAX:
+            if passes != ALWAYS and result != NEVER:
+                # This value may fail the test, and its requests must not pass by a later value.
+                self._spend(sum(map(len, where)) * sum(map(len, result)))
+                result = all_of([negated(where), result])
+            result = any_of([all_of([where, passes]), result])
+            if len(result) > CASES_MAX:
                 raise TooManyCasesError
-        return found
+        return result
 
     def _passes(self, actual: str, operator: str, value: str, strictly: bool) -> Condition:
         """Return the condition that `actual`, one expanded text, passes a test against `value`."""
         names = [braced or bare for braced, bare in _VARIABLE.findall(actual)] or ["0"]
-        undecided = all_of(unknown(name, f"{actual} {operator} {value}") for name in names)
-        kind, _, rest = names[0].partition("_")
-        name = f"{kind}_{rest}" if kind in ("arg", "cookie") else names[0].lower()
+        unknown_test = all_of(unknown(name, f"{actual} {operator} {value}") for name in names)
+        # The names of query parameters and cookies keep their case.
+        prefix, _, field_name = names[0].partition("_")
+        name = f"{prefix}_{field_name}" if prefix in ("arg", "cookie") else names[0].lower()
         try:
             if "$" not in actual:
                 return ALWAYS if _holds(operator, value, actual) else NEVER
-            found = _comparison(name, operator, value) if _VARIABLE.fullmatch(actual) else None
+            comparison = _comparison(name, operator, value) if _VARIABLE.fullmatch(actual) else None
             if strictly and actual == "${http_host}" and operator != _HOST_PATTERN:
-                found = _field("header", "Host", operator, value)
+                # `$http_host` is the header as it was sent, with its port and its case.
+                comparison = _field("header", "Host", operator, value)
         except ExpressionError:
-            return undecided
-        if found is None or (strictly and name in self._hidden):
-            return undecided
-        return _strict_comparison(found, undecided, name, operator, value) if strictly else found
+            return unknown_test
+        if comparison is None or (strictly and name in self._hidden):
+            return unknown_test
+        return (
+            _strict_comparison(comparison, unknown_test, name, operator, value)
+            if strictly
+            else comparison
+        )
 
 
 def _strict_comparison(
-    found: Condition, undecided: Condition, name: str, operator: str, value: str
+    comparison: Condition, unknown_test: Condition, name: str, operator: str, value: str
 ) -> Condition:
     """Make a comparison unknown for the requests in which nginx may have read something else.
 
-    `found` is the comparison as routes make it, and `undecided` is the same test as an unknown.
+    `comparison` is the test of the variable `name` as routes make it, and `unknown_test` is the
+    same test as an unknown criterion.
     """
-    is_expression = operator.startswith("~")
-    unusual = NEVER
+    is_regex = operator.startswith("~")
+    unusual = NEVER  # The requests for which routes and nginx may disagree.
     if name.startswith("arg_") or name == "ssl_server_name":
-        return undecided  # nginx takes the first parameter, in either case, and does not decode it.
+        # nginx takes the first such parameter, in upper or lower case, and does not decode it.
+        # For the server name of TLS, routes test the host instead.
+        return unknown_test
     if name == "request_uri":
+        # `$request_uri` includes the query, but routes test only the path.
         pattern = _ANY_REST.sub("", value)
-        if not is_expression or "$" in pattern:  # It does not match if there is a query.
-            found = all_of([found, unknown(name)])
+        if not is_regex or "$" in pattern:  # nginx's test fails if the path has a query.
+            comparison = all_of([comparison, unknown(name)])
         alternatives = re.sub(r"\([^()]*\)", "", pattern).split("|")
-        if is_expression and any(map(_may_match_query, (pattern, *alternatives))):
-            return any_of([found, undecided])
-    elif name.startswith("cookie_"):  # nginx takes the first cookie, in either case.
+        if is_regex and any(map(_may_match_query, (pattern, *alternatives))):
+            return any_of([comparison, unknown_test])
+    elif name.startswith("cookie_"):
+        # nginx takes the first such cookie, in upper or lower case. So look for the name with a
+        # letter in the other case, for the name without a value, and for the same name twice.
         cookie = name.removeprefix("cookie_")
-        odd = [
-            f"(?i:{cookie[:n]}){each.swapcase()}(?i:{cookie[n + 1 :]}) *="
-            for n, each in enumerate(cookie)
-            if each.isalpha()
+        odd_spellings = [
+            f"(?i:{cookie[:n]}){letter.swapcase()}(?i:{cookie[n + 1 :]}) *="
+            for n, letter in enumerate(cookie)
+            if letter.isalpha()
         ]
-        odd.append(f"{cookie} *(?:;|$|=.*[;,] *{cookie} *=)")
-        unusual = one_of([Criterion("header_regex", f"(?:^|[;,] *)(?:{'|'.join(odd)})", "Cookie")])
-    elif name == "request_method" and is_expression and not _lists_words(value):
+        odd_spellings.append(f"{cookie} *(?:;|$|=.*[;,] *{cookie} *=)")
+        unusual = one_of(
+            [Criterion("header_regex", f"(?:^|[;,] *)(?:{'|'.join(odd_spellings)})", "Cookie")]
+        )
+    elif name == "request_method" and is_regex and not _lists_words(value):
+        # Routes list methods, so the regex was tried only on the known ones.
         unusual = negated(_methods(lambda method: method != _OTHER, value))
     elif name == "http_host" and operator == _HOST_PATTERN:
-        unusual = one_of([Criterion("header_regex", ":", "Host")])
+        unusual = one_of([Criterion("header_regex", ":", "Host")])  # The header has a port.
     elif name == "host" and operator == "~" and re.search(r"(?<![\\?])[A-Z]", value):
-        return all_of([found, undecided])
-    return any_of([all_of([found, negated(unusual)]), all_of([unusual, undecided])])
+        # `$host` is in lower case, so a capital in the regex may keep it from matching in nginx.
+        return all_of([comparison, unknown_test])
+    return any_of([all_of([comparison, negated(unusual)]), all_of([unusual, unknown_test])])
 
 
 def _holds(operator: str, value: str, actual: str) -> bool:
-    """Return whether a test holds for a variable with the value `actual`."""
+    """Return whether `actual operator value` is true; no operator means `if ($variable)`."""
     if not operator:
         return actual not in ("", "0")
     if operator.startswith("~"):
@@ -461,85 +575,110 @@ def _holds(operator: str, value: str, actual: str) -> bool:
     return actual == value if operator == "=" else actual.lower() == value.lower()
 
 
-def _methods(is_taken: Callable[[str], bool], text: str) -> Condition:
-    """Return the condition for the methods that a test accepts, including those that it names."""
+def _methods(accepts: Callable[[str], bool], text: str) -> Condition:
+    """Return the condition for the HTTP methods that `accepts` accepts.
+
+    The candidates are the `METHODS`, and any others that `text` names.
+    """
     methods = sorted({*METHODS, *_METHOD.findall(text.upper())})
-    taken = tuple(filter(is_taken, methods))
-    if not is_taken(_OTHER):
-        return one_of([Criterion("method", taken)]) if taken else NEVER
-    others = tuple(each for each in methods if each not in taken)
-    return negated(one_of([Criterion("method", others)])) if others else ALWAYS
+    accepted = tuple(filter(accepts, methods))
+    if not accepts(_OTHER):
+        return one_of([Criterion("method", accepted)]) if accepted else NEVER
+    # The test also accepts methods that nobody has named, so list the exceptions.
+    rejected = tuple(method for method in methods if method not in accepted)
+    return negated(one_of([Criterion("method", rejected)])) if rejected else ALWAYS
 
 
 def _comparison(name: str, operator: str, value: str) -> Condition | None:
-    """Return the condition that a variable has a value; without an `operator`, any value."""
-    is_expression = operator.startswith("~")
+    """Return the condition that the built-in variable `name` passes a test against `value`.
+
+    Without an `operator`, the test is that of `if ($name)`. None means that routes cannot express
+    the test.
+    """
+    is_regex = operator.startswith("~")
     ignores_case = "*" in operator
     if name in _HOSTS:
-        if is_expression or not operator:
+        if is_regex or not operator:
             return hosts_of(value or ".")
         host = value.lower() if ignores_case else value
-        is_host = operator == _HOST_PATTERN or (host_patterns(host) == [host] and "*" not in host)
-        return one_of([Criterion("host", host)]) if is_host else None
-    if operator == _HOST_PATTERN:
+        is_valid_host = operator == _HOST_PATTERN or (
+            host_patterns(host) == [host] and "*" not in host
+        )
+        return one_of([Criterion("host", host)]) if is_valid_host else None
+    if operator == _HOST_PATTERN:  # Routes match wildcard names only against the host.
         return None
     if name == "request_method":
         return _methods(partial(_holds, operator, value), value)
+
     if name in _PATHS:
-        pattern = value if is_expression else _anchored(value)
+        pattern = value if is_regex else _anchored(value)
         if not operator or (name == "request_uri" and _is_about_spelling(pattern)):
             return None
-        if not is_expression and value[:1] != "/":
+        if not is_regex and value[:1] != "/":
             return NEVER
         if operator == "=":
             return one_of([Criterion("path", escaped(value), is_exact=True)])
         return paths_of(pattern, ignores_case=ignores_case)
+
     if name in ADDRESSES[1:] and operator.startswith("="):  # nginx compares texts, not networks.
         is_address = network(value) and "/" not in value
         return addresses([value]) if is_address else NEVER
-    if name in OF_NGINX:
+    if name in OF_NGINX:  # The variable is a part of the client's certificate.
         if operator.startswith("="):
             return equal_to(OF_NGINX[name], value, ignores_case=ignores_case)
         return matching(OF_NGINX[name], value or ".", ignores_case=ignores_case)
-    kind, _, rest = name.partition("_")
-    if kind not in _OPTION_OF_VARIABLE or not rest:
+
+    # That leaves headers, cookies and query parameters, such as `$http_x_tenant`.
+    prefix, _, field_name = name.partition("_")
+    if prefix not in _OPTION_OF_VARIABLE or not field_name:
         return None
-    rest = rest.replace("_", "-").title() if kind == "http" else rest
-    return _field(_OPTION_OF_VARIABLE[kind], rest, operator, value)
+    field_name = field_name.replace("_", "-").title() if prefix == "http" else field_name
+    return _field(_OPTION_OF_VARIABLE[prefix], field_name, operator, value)
 
 
 def _field(option: str, name: str, operator: str, value: str) -> Condition | None:
-    """Return the condition for a test of a header, a cookie or a parameter."""
+    """Return the condition for a test of a header, a cookie or a query parameter.
+
+    `option` is the route's option for such a field. None means that routes cannot express the test.
+    """
     if operator == _ANY_CASE and value and "*" not in value and value.isprintable():
         return one_of([Criterion(option, value, name)])
-    if operator.startswith("=") and not value:
+    if operator.startswith("=") and not value:  # The field is empty or missing.
         return negated(one_of([Criterion(f"{option}_regex", ".", name)]))
-    pattern = value if operator.startswith("~") else _anchored(value) if operator else "[^0]|.."
-    found = values_of(option, name, pattern, ignores_case="*" in operator)
-    if found and is_found(pattern, ""):  # For nginx, a missing value is empty.
-        return any_of([found, negated(one_of([Criterion(option, "*", name)]))])
-    return found
+
+    if operator.startswith("~"):
+        pattern = value
+    elif operator:
+        pattern = _anchored(value)
+    else:
+        pattern = "[^0]|.."  # `if ($variable)` holds for any value except "" and "0".
+    matches = values_of(option, name, pattern, ignores_case="*" in operator)
+    if matches and is_found(pattern, ""):  # For nginx, a missing value is empty.
+        return any_of([matches, negated(one_of([Criterion(option, "*", name)]))])
+    return matches
 
 
 def _anchored(text: str) -> str:
+    """Return a regex that matches exactly `text`."""
     return "^" + re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", text) + "$"
 
 
 def _entries(block: Directive) -> Iterator[tuple[str, str, str]]:
-    """Yield (operator, key, result) for each line of a `map`, in nginx's order.
+    """Yield (operator, key, result) for each line of a `map`, in nginx's order of look-up.
 
-    The line `~^/api 1;` gives `("~", "^/api", "1")`, and `default 0;` gives `("", "", "0")`.
+    That order is: plain keys, wildcard host names, regexes, and last the default. The line
+    `~^/api 1;` gives `("~", "^/api", "1")`, and `default 0;` gives `("", "", "0")`.
     """
-    lines = [(each.name, each.value) for each in block.block or () if each.words]
-    hosts = []
+    lines = [(entry.name, entry.value) for entry in block.block or () if entry.words]
+    wildcard_entries = []
     for name, value in lines:
         if name in ("default", "include") or name.startswith("~"):
             continue
         if block.last("hostnames") and (name.startswith(".") or "*" in name):
-            hosts += [(_HOST_PATTERN, each, value) for each in host_patterns(name)]
+            wildcard_entries += [(_HOST_PATTERN, host, value) for host in host_patterns(name)]
         else:
             yield _ANY_CASE, name.removeprefix("\\"), value
-    yield from sorted(hosts, key=lambda each: lookup_order(each[1]))
+    yield from sorted(wildcard_entries, key=lambda entry: lookup_order(entry[1]))
     for name, value in lines:
         if name.startswith("~"):
             yield "~*" if name.startswith("~*") else "~", name[1:].removeprefix("*"), value
@@ -549,14 +688,15 @@ def _entries(block: Directive) -> Iterator[tuple[str, str, str]]:
 def _networks(block: Directive) -> Iterator[tuple[str, Iterable[tuple[str, str]]]]:
     """Return a `geo`'s lines, longest prefix first, grouped into runs with the same value.
 
-    If two lines name the same network, the later one is in force.
+    Each run is (value, its lines), and a line is (network, value). If two lines name the same
+    network, the later one is in force.
     """
 
     def prefix_length(line: tuple[str, str]) -> int:
-        known = network(line[0])
-        return 0 if known is None else ipaddress.ip_network(known).prefixlen
+        cidr = network(line[0])
+        return 0 if cidr is None else ipaddress.ip_network(cidr).prefixlen
 
-    lines = [(each.name, each.value) for each in block.block or ()]
+    lines = [(entry.name, entry.value) for entry in block.block or ()]
     lines = [(name if name != "default" else ALL, value) for name, value in reversed(lines)]
     return groupby(sorted(lines, key=prefix_length, reverse=True), itemgetter(1))
 
@@ -566,6 +706,6 @@ def addresses(networks: Iterable[str]) -> Condition | None:
     names = [*networks]
     if ALL in names:
         return ALWAYS
-    found = [network(each) for each in names]
-    known = tuple(sorted({each for each in found if each is not None}))
-    return one_of([Criterion("from", known)]) if None not in found and known else None
+    parsed = [network(name) for name in names]
+    valid = tuple(sorted({cidr for cidr in parsed if cidr is not None}))
+    return one_of([Criterion("from", valid)]) if None not in parsed and valid else None

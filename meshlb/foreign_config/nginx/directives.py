@@ -1,7 +1,11 @@
-"""Judges the directives of nginx that no translator has used, and has the advice for their notes.
+"""Decides what to do about the nginx directives that the import has not converted.
 
-The names are those of nginx' manual and of popular third-party modules. A directive that is neither
-in `no_effect` nor known here to refuse nobody closes its place.
+A directive that the `no_effect` module lists is dropped silently. A directive that is known to
+refuse nobody becomes a note for the user, with the advice from the tables here. Any other directive
+may have been an access rule, so the import fails closed: it refuses the requests to which that
+directive applied.
+
+The names are those of nginx's manual and of popular third-party modules.
 """
 
 import re
@@ -85,6 +89,7 @@ _NOTED: Final = {
     "tunnel_pass": 'use a listener with `protocol = "forward"` instead',
     "userid": "meshlb does not set this cookie; see `sticky` of pools",
 }
+"""The advice for unconverted directives of `http`. A key lists names, separated by spaces."""
 
 _REFUSING_WORDS: Final = """
     access_by_lua access_by_lua_block access_by_lua_file app_protect_enable auth_basic auth_digest
@@ -102,6 +107,7 @@ _INSTEAD_OF_REFUSING: Final = {
     "authority's revocation list in `client_crl` of `tls`",
     "ssl_reject_handshake": "clients that ask for this host get the default certificate",
 }
+"""Special advice for lost access rules. An `include` is left only if its file is missing."""
 _UNKNOWN: Final = f"{NO_COUNTERPART}, and may have refused clients"
 
 _refuses_nobody = re.compile(
@@ -115,7 +121,7 @@ _refuses_nobody = re.compile(
     |satisfy|stub_status""",
     re.VERBOSE,
 ).fullmatch
-"""Matches further directives whose loss needs only a note."""
+"""Matches the names of further directives that refuse nobody, and so need only a note."""
 
 _ONLY_WITH: Final = {
     "proxy_tls": re.compile(r"proxy_ssl_\w+"),
@@ -133,7 +139,12 @@ _ONLY_WITH: Final = {
         r"|internal|add_header\w*|more_\w+|expires"
     ),
 }
-"""For each thing that a place may do, the directives that have no effect where it does not."""
+"""For each feature that a block may use, the directives that have no effect without it.
+
+The first pattern that matches a name decides. `proxy_` and `grpc_` stand for `proxy_pass` and
+`grpc_pass`, `pool` for either, and `admission` for a block whose requests reach nginx's access
+phase and are then served.
+"""
 
 _NOTED_IN_STREAM: Final = {
     **_TLS,
@@ -151,15 +162,22 @@ _NOTED_IN_STREAM: Final = {
     "server_name": "meshlb can choose a pool by server name only for TLS that it passes "
     "through: see `sni`",
 }
+"""Like `_NOTED`, for the directives of `stream`."""
 
 _HTTP: Final = table(_NOTED)
 _STREAM: Final = table(_NOTED_IN_STREAM)
 
 
 class Loss(NamedTuple):
-    """A directive that may have refused clients, and is not converted exactly; see `LostRule`.
+    """A directive that may have refused clients, and that cannot be converted exactly.
 
-    `where` narrows it to some requests of its place.
+    The import refuses the requests to which it applied, and records it as a `LostRule`.
+
+    Attributes:
+        instead: the advice for the user.
+        is_doubt: whether the directive is merely unknown, or is converted except for unusual
+            requests. A running Ingress controller refuses nobody for such a directive.
+        where: narrows the refusal to some of the requests of the directive's block.
     """
 
     line: Directive
@@ -169,33 +187,43 @@ class Loss(NamedTuple):
 
 
 def loss_of(directive: Directive, *, in_stream: bool = False) -> Loss | None:
-    """Return the loss if a directive that nothing has used may have refused clients."""
+    """Return an unconverted directive as a lost access rule; None if it refuses nobody."""
     name = directive.name
     if has_no_effect(SourceKind.NGINX, directive.text):
         return None
     if name.lower() in REFUSING or name in _INSTEAD_OF_REFUSING:
-        is_doubt = name == "ssl_reject_handshake"
-        return Loss(directive, _INSTEAD_OF_REFUSING.get(name, REFUSED), is_doubt)
+        is_uncertain = name == "ssl_reject_handshake"
+        return Loss(directive, _INSTEAD_OF_REFUSING.get(name, REFUSED), is_uncertain)
     if name in (_STREAM if in_stream else _HTTP) or _refuses_nobody(name):
         return None
     return Loss(directive, _UNKNOWN, is_doubt=True)
 
 
-def left_over(scope: Scope, does: Container[str], notes: Notes) -> Iterator[Loss]:
-    """Note the unused directives of a place that `does` these things, and yield its losses."""
+def left_over(scope: Scope, features: Container[str], notes: Notes) -> Iterator[Loss]:
+    """Yield the lost access rules among the unused directives of `scope`; note the others.
+
+    `features` has the features that the block uses, which are keys of `_ONLY_WITH`.
+    """
     in_stream = scope.blocks[-1].name == "stream"
-    for each in scope.unused():
-        needs = next((key for key, names in _ONLY_WITH.items() if names.fullmatch(each.name)), "")
-        if needs and needs not in does:
-            continue
-        if loss := loss_of(each, in_stream=in_stream):
-            yield loss
-        elif instead := instead_of(each, in_stream=in_stream):
-            notes.add(each.place, each.text if in_stream else each.name, instead)
+    for directive in scope.unused():
+        required_feature = next(
+            (
+                feature
+                for feature, pattern in _ONLY_WITH.items()
+                if pattern.fullmatch(directive.name)
+            ),
+            "",
+        )
+        if required_feature and required_feature not in features:
+            continue  # It had no effect in nginx either.
+        if lost_rule := loss_of(directive, in_stream=in_stream):
+            yield lost_rule
+        elif advice := instead_of(directive, in_stream=in_stream):
+            notes.add(directive.place, directive.text if in_stream else directive.name, advice)
 
 
 def instead_of(directive: Directive, *, in_stream: bool = False) -> str:
-    """Return the advice for a directive that nothing has used; empty if it has no effect."""
+    """Return the advice for an unconverted directive; empty if it has no effect."""
     if directive.name == "include":
         return NO_SUCH_FILE
     if has_no_effect(SourceKind.NGINX, directive.text):

@@ -16,32 +16,35 @@ RUN: Final = (
     *("content_by_lua", "content_by_lua_block", "content_by_lua_file", "fastcgi_pass"),
     *("js_content", "memcached_pass", "perl", "scgi_pass", "uwsgi_pass"),
 )
-"""Directives by which an application answers over another protocol than HTTP."""
+"""Directives by which an application responds without being an HTTP backend."""
 
 _OTHER_HANDLERS: Final = (
     *("api", "empty_gif", "grpc_pass", "proxy_pass", "return", "rewrite", "status"),
     *("stub_status", "upstream_conf", *RUN),
 )
+"""Directives that make a location do something other than send files."""
 
 _TRIED: Final = frozenset(("$uri", "$uri/", "$uri/index.html", "$uri.html"))
-"""Arguments of `try_files`, before the last one, for which meshlb looks as well."""
+"""The arguments of `try_files`, before the last one, that a route with `files` can try too."""
 _QUERY: Final = re.compile(r"(?:\?|\$is_args).*\Z")
 
 
 def files_for(scope: Scope) -> Options | None:
-    """Return the options of a route to the files of a location.
+    """Return the options of a route that serves the static files of a location.
 
-    None if the location has no files, or does more than send them.
+    None means that the location has no files, does more than send them, or looks them up in a way
+    that a route cannot.
     """
     location = scope.blocks[0]
     if any(location.all(*_OTHER_HANDLERS)) or _inherits_alias(scope):
         return None
-    tries = location.last("try_files")
-    index = index_names(scope)
+    try_files = location.last("try_files")
+    index_files = index_names(scope)
     is_exact = location.words[:1] == ("=",)
-    if "index.html" not in index and not is_exact:
-        return None
-    scope.group("alias")
+    if "index.html" not in index_files and not is_exact:
+        return None  # For a folder, meshlb always sends `index.html`.
+
+    scope.group("alias")  # This only marks the directive as used.
     alias = location.last("alias")
     folder = scope.value("root").rstrip("/")
     options: Options | None = {"files": folder} if _is_folder(folder) else None
@@ -49,45 +52,57 @@ def files_for(scope: Scope) -> Options | None:
         options = _aliased(alias.value, location) if location.words else None
     if options is None:
         return None
-    if scope.value("autoindex") == "on" and (tries is None or "$uri/" in tries.words):
+    if scope.value("autoindex") == "on" and (try_files is None or "$uri/" in try_files.words):
         options["listing"] = True
-    *tried, last = (tries and tries.words) or ("=404",)
+
+    # `try_files A B C` sends the first of A and B that exists, and otherwise falls back to C.
+    *candidates, fallback = (try_files and try_files.words) or ("=404",)
     folder = options["files"]
-    if tried and (page := _page(tried[0], scope, folder)):
+    if candidates and (page := _page(candidates[0], scope, folder)):
+        # The first candidate is a fixed file that exists, so every request gets it.
         return {"files": folder, "rewrite": f"/{page}"}
-    if last == "=404" and tried and tried[-1].startswith("/"):
-        last = tried.pop()  # The page exists, so nginx never reaches the last argument.
-    if not _TRIED.issuperset(tried) or (tried and "$uri" not in tried):
+    if fallback == "=404" and candidates and candidates[-1].startswith("/"):
+        fallback = candidates.pop()  # A fixed page before `=404` is the real fallback.
+    if not _TRIED.issuperset(candidates) or (candidates and "$uri" not in candidates):
         return None
-    if "$uri.html" in tried:
+    if "$uri.html" in candidates:
         options["ending"] = ".html"
-    if last == "=404":
+    if fallback == "=404":
         return options
-    page = _page(last, scope, folder) if "$uri" in tried else ""
+    page = _page(fallback, scope, folder) if "$uri" in candidates else ""
     return {**options, "fallback": page} if page else None
 
 
 def index_names(scope: Scope) -> list[str]:
     """Return the files that nginx tries for a folder."""
-    return [word for each in scope.group("index") for word in each.words] or ["index.html"]
+    names = [word for directive in scope.group("index") for word in directive.words]
+    return names or ["index.html"]
 
 
 def _inherits_alias(scope: Scope) -> bool:
     nearest = scope.peek("alias", "root")
-    return any(each.name == "alias" for each in nearest) and not scope.blocks[0].last("alias")
+    alias_in_force = any(directive.name == "alias" for directive in nearest)
+    return alias_in_force and not scope.blocks[0].last("alias")
 
 
 def files_before(scope: Scope) -> Options:
-    """Return the options for the files that a location tries before it passes a request on."""
-    tries = scope.blocks[0].last("try_files")
+    """Return the options for the files that a location tries before it passes a request on.
+
+    The result is empty if there are no such files, or if a route cannot try the same ones.
+    """
+    try_files = scope.blocks[0].last("try_files")
     folder = scope.value("root").rstrip("/")
-    if tries is None or scope.peek("alias") or not _is_folder(folder):
+    if try_files is None or scope.peek("alias") or not _is_folder(folder):
         return {}
-    tried = frozenset(tries.words[:-1])
-    has_pages = tried > {"$uri"} or not os.path.exists(os.path.join(folder, "index.html"))
-    if not ("$uri" in tried <= _TRIED and has_pages):
+
+    candidates = frozenset(try_files.words[:-1])
+    # With only `$uri`, nginx passes a request for `/` on, but meshlb would send its `index.html`.
+    treats_index_alike = candidates > {"$uri"} or not os.path.exists(
+        os.path.join(folder, "index.html")
+    )
+    if not ("$uri" in candidates and candidates <= _TRIED and treats_index_alike):
         return {}
-    return {"files": folder, **({"ending": ".html"} if "$uri.html" in tried else {})}
+    return {"files": folder, **({"ending": ".html"} if "$uri.html" in candidates else {})}
 
 
 def _page(target: str, scope: Scope, folder: str) -> str:
@@ -99,47 +114,52 @@ def _page(target: str, scope: Scope, folder: str) -> str:
 
 
 def _aliased(target: str, location: Directive) -> Options | None:
-    """Return the options for the `alias` of a location."""
+    """Return the options for `alias target` in a location; None if a route cannot have them."""
     *modifiers, path = location.words
     if (expression := expression_in(location)) is not None:
+        # `alias /srv/img/$1` is split into the fixed folder `/srv/img` and the rewrite `/$1`.
         folder = target.partition("$")[0].rpartition("/")[0]
         rewrite = expression.rewrite_to(target.removeprefix(folder))
-        is_good = "$" in target and _is_folder(folder)
-        return {"files": folder, **rewrite} if rewrite and is_good else None
+        is_valid = "$" in target and _is_folder(folder)
+        return {"files": folder, **rewrite} if rewrite and is_valid else None
+
     options: Options = {}
-    if modifiers == ["="]:
-        target, _, file = target.rpartition("/")
-        before, _, name = path.rpartition("/")
-        if name != file:
-            before = ""
-            options = {"rewrite": f"/{file}"}
-    elif path.endswith("/") > target.endswith("/"):
-        return None
+    if modifiers == ["="]:  # The alias of an exact location names one file.
+        target, _, file_name = target.rpartition("/")
+        prefix, _, requested_name = path.rpartition("/")
+        if requested_name != file_name:
+            prefix = ""
+            options = {"rewrite": f"/{file_name}"}
+    elif path.endswith("/") and not target.endswith("/"):
+        return None  # nginx would append the rest of the path to the folder's name, without a `/`.
     else:
-        before = path.rstrip("/")
+        prefix = path.rstrip("/")
     folder = target.rstrip("/")
-    options |= {"files": folder, **({"strip_prefix": before} if before else {})}
+    options |= {"files": folder, **({"strip_prefix": prefix} if prefix else {})}
     return options if _is_folder(folder) else None
 
 
 def media_type_of(scope: Scope) -> str:
-    """Return the media type that nginx gives a text: by the suffix of the path, or the default."""
+    """Return the media type of a `return`'s text: by the location's suffix, or the default."""
     name = "".join(scope.blocks[0].words[-1:]).rpartition("/")[2]
-    known = MEDIA_TYPES.get(name.rpartition(".")[2].lower(), "") if "." in name else ""
-    return known.partition(";")[0] or scope.value("default_type") or "text/plain"
+    by_suffix = MEDIA_TYPES.get(name.rpartition(".")[2].lower(), "") if "." in name else ""
+    return by_suffix.partition(";")[0] or scope.value("default_type") or "text/plain"
 
 
 def _is_folder(path: str) -> bool:
-    """Return whether `path` is a folder other than `/`, which callers have stripped to nothing."""
+    """Return whether `path` is an absolute path without variables that names an existing folder.
+
+    Callers strip final slashes, so `/` arrives as an empty text, and is never served.
+    """
     return path.startswith("/") and "$" not in path and os.path.isdir(path)
 
 
 def pages_for(scope: Scope) -> Options:
-    """Return the valid pages that `error_page` names for a block, by status."""
+    """Return the files that the `error_page`s in force name, by status, if meshlb can send them."""
     pages: Options = {}
-    for each in scope.peek("error_page"):
-        if (path := page_of(each, scope)) is not None:
-            pages |= dict.fromkeys(each.words[:-1], str(path))
+    for directive in scope.peek("error_page"):
+        if (path := page_of(directive, scope)) is not None:
+            pages |= dict.fromkeys(directive.words[:-1], str(path))
     return pages
 
 
@@ -147,29 +167,34 @@ def page_of(directive: Directive, scope: Scope) -> Path | None:
     """Return the file that an `error_page` in force in `scope` sends; None if it sends none."""
     *statuses, target = directive.words or ("",)
     path = _file_at(target, scope) if statuses else None
-    is_page = path is not None and all(is_error_page(each, str(path)) for each in statuses)
-    return path if is_page else None
+    is_valid = path is not None and all(is_error_page(status, str(path)) for status in statuses)
+    return path if is_valid else None
 
 
 def _file_at(target: str, scope: Scope) -> Path | None:
     """Return the file that a server sends for the path `target`; None if something else answers."""
     if not target.startswith("/") or "$" in target:
         return None
+    # nginx looks for the location of `target` from the top of the server.
     server = next(
-        (Scope(scope.blocks[n:]) for n, each in enumerate(scope.blocks) if each.name == "server"),
+        (
+            Scope(scope.blocks[depth:])
+            for depth, outer in enumerate(scope.blocks)
+            if outer.name == "server"
+        ),
         scope,
     )
-    there = locations_of(server).find(target) or server
-    block = there.blocks[0]
+    target_scope = locations_of(server).find(target) or server
+    block = target_scope.blocks[0]
     if any(block.all(*_OTHER_HANDLERS)):
         return None
     if (alias := block.last("alias")) is None:
-        name = there.value("root") + target
+        file_path = target_scope.value("root") + target
     elif block.words:
-        name = alias.value + target.removeprefix(block.words[-1])
+        file_path = alias.value + target.removeprefix(block.words[-1])
     else:
         return None  # nginx allows an alias only in a location.
-    return Path(name) if name.startswith("/") and "$" not in name else None
+    return Path(file_path) if file_path.startswith("/") and "$" not in file_path else None
 
 
 def lifetime_of(directive: Directive) -> str:
@@ -188,7 +213,7 @@ def lifetime_of(directive: Directive) -> str:
 
 def edit_lifetime(options: Options, scope: Scope) -> None:
     """Set how long clients may cache successful responses, as the `expires` in force does."""
-    for order in scope.peek("expires"):
-        if value := lifetime_of(order):
+    for directive in scope.peek("expires"):
+        if value := lifetime_of(directive):
             edit_on_status(options, GOOD, "set_response", "Cache-Control", value)
-            scope.usage.mark(order, at=scope.place)
+            scope.usage.mark(directive, at=scope.place)

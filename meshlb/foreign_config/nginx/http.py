@@ -3,9 +3,10 @@
 Each `listen` address becomes one listener, with the routes and certificates of all its servers.
 `routes` converts what a server does to a request, `pools` the upstreams, and `stream` TCP and UDP.
 
-`_Http.read` first groups the servers by address (`ListenSocket`), and then converts each group. A
-`Loss` is an access rule that cannot be converted. Its place is *closed*: all requests that it might
-have matched are refused until the user has reviewed it (see `closing`).
+`_Http.read` first groups the servers by address (`ListenSocket`), and then converts each group.
+What cannot be converted becomes a note for the user. If that is an access rule (`Loss`), the import
+also fails closed: all requests that the rule might have matched are refused until the user has
+reviewed it (see `closing`).
 """
 
 import os
@@ -74,9 +75,13 @@ Thousands of sites need some tens of thousands of routes; an import beyond the l
 """
 
 _CLIENT_FIELDS: Final = ("forwarded", "proxy_protocol", "x-forwarded-for")
+"""The values of `real_ip_header` for which meshlb has a counterpart."""
 _IN_ENVIRONMENT: Final = re.compile(r"\$(?:([A-Z][A-Z0-9_]*)\b|\{([A-Z][A-Z0-9_]*)\})", re.ASCII)
+"""Matches `$NAME` or `${NAME}` in upper case, as in a template for `envsubst`."""
 _DEFINED: Final = re.compile(r"\b(?:geo|map|set)\s[^;{}]*?\$\{?([A-Z][A-Z0-9_]*)", re.ASCII)
+"""Matches an upper-case variable that the file itself defines."""
 _RESTRICTING: Final = {"auth", "client_ca", "from", "not_from", "refuse", "users_file"}
+"""The options of a listener, its `tls` or a route that restrict access."""
 _NO_NAME: Final = "expected a host name, or `*.` and a name: write a route for each host"
 _ONE_SITE: Final = (
     "`hosts` in `tls` cannot have this server's patterns of names: list each name there, or give "
@@ -92,7 +97,10 @@ _HostRoutes = tuple[tuple[int, int], Condition, Sequence[RouteDraft]]
 class ServerBlock:
     """A `server` block, and the hosts for which it answers.
 
-    `lost_names` are those that routes cannot match, if the server refuses some clients.
+    Attributes:
+        hosts_of_names: for each name in `server_name`, the host patterns of routes.
+        lost_names: a `server_name` directive for each name that routes cannot match, such as an
+            unsupported regex. They are kept only if the server may refuse some clients.
     """
 
     scope: Scope
@@ -101,7 +109,7 @@ class ServerBlock:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The hosts of all its names; `.a.test` stands for a domain and its subdomains."""
+        """The host patterns of all its names; `.a.test` gives the domain and its subdomains."""
         return tuple(dict.fromkeys(host for hosts in self.hosts_of_names for host in hosts))
 
     @property
@@ -112,9 +120,13 @@ class ServerBlock:
 
 @dataclass(slots=True)
 class ListenSocket:
-    """An address, and the servers that listen on it, the default one first.
+    """A `listen` address, and the servers that listen on it.
 
-    `owners` has the server for each name, which is the first one in the file.
+    Attributes:
+        place: the line of the first `listen` with this address.
+        servers: the default server comes first.
+        owners: the server that answers for each host. If several name the same host, that is the
+            first one in the file.
     """
 
     place: SourceLine
@@ -124,14 +136,15 @@ class ListenSocket:
     servers: list[ServerBlock] = field(default_factory=list)
     owners: dict[str, ServerBlock] = field(default_factory=dict)
     losses: dict[int, list[Loss]] = field(default_factory=dict)
-    """The rules that cannot be kept at this address, by the `id` of their server."""
+    """The access rules of TLS handshakes that cannot be converted, by the `id` of their server."""
     taken: dict[str, ServerBlock] = field(default_factory=dict)
     """Like `owners`, but also with the hosts of names that nginx ignores; see `add_name`."""
 
     def add_name(self, hosts: tuple[str, ...], server: ServerBlock) -> str | None:
-        """Give `server` the hosts of one name, or return the first one that is taken.
+        """Give `server` the hosts of one `server_name`; return None if that succeeds.
 
-        nginx then ignores the whole name, but its earlier hosts stay taken.
+        If a host is already taken, return it. nginx then ignores the whole name, but the hosts
+        before the conflicting one stay taken.
         """
         for host in hosts:
             if host in self.taken:
@@ -145,71 +158,106 @@ def read(text: str, start: SourceLine, draft: Draft) -> None:
     """Fill `draft` from the text of an nginx configuration, whose first line is `start`.
 
     Raises:
-        UnreadableError: the text is no such configuration, or has no `server`.
+        UnreadableError: the text is not an nginx configuration, or has no `server`.
     """
     text = _filled_in(text, start, draft)
     top = Directive(start, "", (), Files(draft.notes, Path(start.file).parent).read(text, start))
-    # A file of `conf.d` or `sites-enabled` is the inside of an `http` block.
-    https = [*top.all("http"), *([top] if any(top.all("server", "upstream")) else [])]
-    streams = list(top.all("stream"))
+    http_blocks = [*top.all("http")]
+    if any(top.all("server", "upstream")):
+        # A file of `conf.d` or `sites-enabled` is the inside of an `http` block.
+        http_blocks.append(top)
+    stream_blocks = list(top.all("stream"))
     directory = Path(start.file).parent.absolute()
-    for http in https:
+
+    for http in http_blocks:
         _Http(draft, http, directory).read()
-    for stream in streams:
+    for stream in stream_blocks:
         nginx_stream.read(stream, draft, directory)
-    for each in () if any(http is top for http in https) else top.block or ():
-        if each.name not in ("http", "stream") and (instead := instead_of(each)):
-            draft.notes.add(each.place, each.text if each.name == "include" else each.name, instead)
+
+    if not any(http is top for http in http_blocks):
+        # Note the directives of nginx's main context.
+        for directive in top.block or ():
+            if directive.name not in ("http", "stream") and (advice := instead_of(directive)):
+                shown = directive.text if directive.name == "include" else directive.name
+                draft.notes.add(directive.place, shown, advice)
     _close_wider_listeners(draft)
-    if not any(any(each.all("server")) for each in (*https, *streams)):
+    if not any(any(block.all("server")) for block in (*http_blocks, *stream_blocks)):
         raise UnreadableError(f"{start.file}: expected a `server` block, and found none")
 
 
 def _close_wider_listeners(draft: Draft) -> None:
-    """Close a wildcard listener that would get the clients of a restricted one on its port."""
+    """Fail closed where a wildcard listener would get the clients of a restricted listener.
 
-    def rules(listener: ListenerDraft) -> list[object]:
+    nginx can listen on both `*:80` and `10.0.0.1:80`, with different access rules. In meshlb only
+    one of the two listeners remains, so clients of the specific address could bypass its rules.
+    """
+
+    def all_options(listener: ListenerDraft) -> list[object]:
         return [listener.options, *(row.options for row in listener.routes)]
 
-    places = (place for rule in draft.lost for place in rule.places())
-    closed = {id(each.listener if isinstance(each, Requests) else each) for each in places}
-    for wide in (each for each in draft.listeners if each.bind.host in ("0.0.0.0", "::")):
-        for own in (each for each in draft.listeners if each.bind.port == wide.bind.port):
-            if own.protocol != wide.protocol or own is wide or not own.bind.meets(wide.bind):
+    all_affected = (affected for rule in draft.lost for affected in rule.places())
+    ids_with_lost_rules = {
+        id(affected.listener if isinstance(affected, Requests) else affected)
+        for affected in all_affected
+    }
+
+    for wildcard in (other for other in draft.listeners if other.bind.host in ("0.0.0.0", "::")):
+        for specific in (
+            other for other in draft.listeners if other.bind.port == wildcard.bind.port
+        ):
+            if (
+                specific.protocol != wildcard.protocol
+                or specific is wildcard
+                or not specific.bind.meets(wildcard.bind)
+            ):
                 continue
-            tables = (own.options, own.options.get("tls", {}), *(r.options for r in own.routes))
-            is_restricted = any(_RESTRICTING.intersection(each) for each in tables)
-            is_restricted |= not (own.routes or own.has_target)
-            if id(own) in closed or (is_restricted and rules(own) != rules(wide)):
-                is_local = own.bind.host.startswith("127.") or own.bind.host == "::1"
-                there = [Requests(wide, {"from": ["127.0.0.0/8", "::1"]} if is_local else {})]
-                instead = f"its clients would reach {wide.bind}: give each listener one address"
-                draft.lost.append(LostRule(own.place, own.title, instead, there.copy))
+            tables = (
+                specific.options,
+                specific.options.get("tls", {}),
+                *(route.options for route in specific.routes),
+            )
+            is_restricted = any(_RESTRICTING.intersection(table) for table in tables)
+            # A listener that serves nobody at all is restricted too.
+            is_restricted |= not (specific.routes or specific.has_target)
+            if id(specific) in ids_with_lost_rules or (
+                is_restricted and all_options(specific) != all_options(wildcard)
+            ):
+                # Only local clients could reach a loopback address, so refuse only those.
+                is_loopback = specific.bind.host.startswith("127.") or specific.bind.host == "::1"
+                refused = [
+                    Requests(wildcard, {"from": ["127.0.0.0/8", "::1"]} if is_loopback else {})
+                ]
+                advice = f"its clients would reach {wildcard.bind}: give each listener one address"
+                draft.lost.append(LostRule(specific.place, specific.title, advice, refused.copy))
 
 
 def _filled_in(text: str, start: SourceLine, draft: Draft) -> str:
-    """Return a template with its environment variables replaced, as nginx' Docker image does.
+    """Return a template with its environment variables replaced, as nginx's Docker image does.
 
-    nginx has no upper-case variables, so any file that has them is taken for a template.
+    nginx has no built-in upper-case variables. So an upper-case variable is taken for an
+    environment variable, unless the file itself defines it.
     """
 
-    def value(match: re.Match[str]) -> str:
+    def substitute(match: re.Match[str]) -> str:
         name = match[1] or match[2]
-        if name in own:
+        if name in defined_in_file:
             return match[0]
+        # A variable in a comment needs no note.
         if name not in os.environ and "#" not in match.string[: match.start()]:
-            draft.notes.add(place, match[0], unset("nginx", name))
+            draft.notes.add(source_line, match[0], unset("nginx", name))
         return os.environ.get(name, match[0])
 
-    own = set(_DEFINED.findall(text))
+    defined_in_file = set(_DEFINED.findall(text))
     lines = []
     for number, line in enumerate(text.split("\n"), start.line):
-        place = SourceLine(start.file, number)
-        lines.append(_IN_ENVIRONMENT.sub(value, line))
+        source_line = SourceLine(start.file, number)
+        lines.append(_IN_ENVIRONMENT.sub(substitute, line))
     return "\n".join(lines)
 
 
 class _Http:
+    """Converts one `http` block into listeners, routes and pools."""
+
     def __init__(self, draft: Draft, http: Directive, directory: Path) -> None:
         self.draft = draft
         self.notes = draft.notes
@@ -218,15 +266,18 @@ class _Http:
         self.common = HttpBlock(draft, http, directory)
         self.timeouts = PoolTimeouts(draft)
         self.closed: dict[tuple[SourceLine, str, str], list[Requests]] = {}
+        """For each lost access rule, by (line, text, advice): the requests to refuse for it."""
 
     def read(self) -> None:
         scope = Scope((self.http,))
         sockets: dict[Address, ListenSocket] = {}
-        for each in self.http.all("split_clients"):
-            if each.value == "$otel_trace_id":  # It samples traces.
-                scope.usage.mark(each)
-        for each in (line for made in self.http.all("geo", "map") for line in made.all("include")):
-            self.notes.about(each, NO_SUCH_FILE)
+        for split in self.http.all("split_clients"):
+            if split.value == "$otel_trace_id":  # It samples traces, which `read_tracing` converts.
+                scope.usage.mark(split)
+        # The parser leaves an `include` in the tree if its file is missing.
+        for table in self.http.all("geo", "map"):
+            for include in table.all("include"):
+                self.notes.about(include, NO_SUCH_FILE)
         for block in self.http.all("server"):
             self._listen(self._server(scope.within(block)), sockets)
         for address, socket in sockets.items():
@@ -234,69 +285,85 @@ class _Http:
 
     def _server(self, scope: Scope) -> ServerBlock:
         """Read the hosts of a server, except names such as `_`, which no request has."""
-        names = list[tuple[str, ...]]()
-        lost = list[Directive]()
+        hosts_by_name = list[tuple[str, ...]]()
+        lost_names = list[Directive]()
         for directive in scope.own("server_name"):
             for name in directive.words:
-                names.append(found := tuple(host_patterns(name or "~^$")))
-                line = replace(directive, words=(name,))
-                if not found and name[:1] in "~$" and refuses(scope.blocks[0]):
-                    lost.append(line)
-                elif not found and name[:1] in "~$":
-                    self.notes.loses_route(line, _NO_NAME)
-                elif not found and name != "_":
-                    self.notes.about(line, _NO_NAME)
-        return ServerBlock(scope, tuple(names), tuple(lost))
+                # The empty name stands for requests without a host.
+                hosts = tuple(host_patterns(name or "~^$"))
+                hosts_by_name.append(hosts)
+                single_name = replace(directive, words=(name,))
+                # A name that begins with `~` is a regex, and one with `$` is a variable.
+                if not hosts and name[:1] in "~$" and refuses(scope.blocks[0]):
+                    lost_names.append(single_name)
+                elif not hosts and name[:1] in "~$":
+                    self.notes.loses_route(single_name, _NO_NAME)
+                elif not hosts and name != "_":
+                    self.notes.about(single_name, _NO_NAME)
+        return ServerBlock(scope, tuple(hosts_by_name), tuple(lost_names))
 
     def _listen(self, server: ServerBlock, sockets: dict[Address, ListenSocket]) -> None:
+        """Add `server` to the socket of each address on which it listens."""
         http2 = server.scope.last("http2")
-        is_old_tls = server.scope.value("ssl") == "on"
+        has_ssl_on = server.scope.value("ssl") == "on"  # The deprecated form of `listen ... ssl`.
         listens = list(server.scope.own("listen")) or [
             Directive(server.block.place, "listen", ("80",))
         ]
         for listen in listens:
+            # `listen` may have only a port, or only an address.
             text, *flags = listen.words or ("80",)
-            found = listener_addresses(text if ":" in text or not text.isdigit() else f"*:{text}")
-            found = found or listener_addresses(f"{text}:80")
-            if not found or "quic" in flags:
-                instead = ROUTE_LOST + "expected an IP address and a port; left out"
-                self.notes.about(listen, NO_HTTP3 if "quic" in flags else instead)
+            addresses = listener_addresses(
+                text if ":" in text or not text.isdigit() else f"*:{text}"
+            )
+            addresses = addresses or listener_addresses(f"{text}:80")
+            if not addresses or "quic" in flags:
+                advice = ROUTE_LOST + "expected an IP address and a port; left out"
+                self.notes.about(listen, NO_HTTP3 if "quic" in flags else advice)
                 continue
-            if "ipv6only=off" in flags and found[0].host == "::":
-                found.append(Address("0.0.0.0", found[0].port))
-                self.draft.mapped.add(found[-1])
-            for address in found:
+            if "ipv6only=off" in flags and addresses[0].host == "::":
+                # nginx accepts IPv4 clients on this IPv6 socket, for which meshlb needs a second
+                # listener.
+                addresses.append(Address("0.0.0.0", addresses[0].port))
+                self.draft.mapped.add(addresses[-1])
+
+            for address in addresses:
                 socket = sockets.setdefault(address, ListenSocket(listen.place))
-                socket.has_tls |= "ssl" in flags or is_old_tls
+                socket.has_tls |= "ssl" in flags or has_ssl_on
                 socket.has_http2 |= "http2" in flags or (
                     http2 is not None and http2.words == ("on",)
                 )
                 socket.has_proxy_protocol |= "proxy_protocol" in flags
                 is_default = "default_server" in flags or "default" in flags
                 socket.servers.insert(0 if is_default else len(socket.servers), server)
+
                 for hosts in server.hosts_of_names:
-                    name = socket.add_name(hosts, server)
-                    if name and socket.taken[name] is not server:
-                        line = socket.taken[name].block.place.line
-                        instead = f"line {line} already has this name at {address}"
-                        instead += ", and answers for it" if name in socket.owners else ""
-                        self.notes.add(server.block.place, f"server_name {name}", instead)
+                    conflict = socket.add_name(hosts, server)
+                    if conflict and socket.taken[conflict] is not server:
+                        line_number = socket.taken[conflict].block.place.line
+                        advice = f"line {line_number} already has this name at {address}"
+                        advice += ", and answers for it" if conflict in socket.owners else ""
+                        self.notes.add(server.block.place, f"server_name {conflict}", advice)
 
     def _read_socket(self, address: Address, socket: ListenSocket) -> None:
+        """Convert the servers at one address into a listener."""
         name = "https" if socket.has_tls else "http"
         if address.port != (443 if socket.has_tls else 80):
             name += f"-{address.port}"
         name += "-ipv6" if ":" in address.host else ""
         listener = self.draft.add_listener(socket.place, name, address, f"listen {address}")
+
         if socket.has_http2:
             listener.options["http2"] = True
         if socket.has_proxy_protocol:
             listener.options["proxy_protocol"] = True
-            if () in [each.scope.group("set_real_ip_from") for each in socket.servers]:
-                instead = "meshlb takes the address in the PROXY header for that of the client"
-                self.notes.add(socket.place, "proxy_protocol without set_real_ip_from", instead)
+            real_ip_rules = [server.scope.group("set_real_ip_from") for server in socket.servers]
+            if () in real_ip_rules:
+                advice = "meshlb takes the address in the PROXY header for that of the client"
+                self.notes.add(socket.place, "proxy_protocol without set_real_ip_from", advice)
         elif trusted := self._trusted(socket):
             listener.options["trusted_proxies"] = trusted
+
+        # nginx has the following settings for each server, but meshlb for the whole listener.
         scopes = [server.scope for server in socket.servers]
         if len({scope.value("http2") == "on" for scope in scopes}) > 1:
             self.notes.add(socket.place, "http2", "applies to all servers at this address")
@@ -309,151 +376,192 @@ class _Http:
         read_tracing(scopes, listener, self.notes)
         if socket.has_tls:
             self._read_tls(address, socket, listener)
+
         try:
             self._read_routes(socket, listener)
         except TooManyCasesError:
-            instead = (
+            advice = (
                 "the servers at this address need too many routes, one for each combination of "
                 "hosts, paths and conditions"
             )
-            raise UnreadableError(f"{socket.place}: {instead}") from None
+            raise UnreadableError(f"{socket.place}: {advice}") from None
 
     def _read_client_limits(self, server: Scope, listener: ListenerDraft) -> None:
-        """Wait for idle clients at least as long as `server` and its locations did."""
+        """Wait for idle clients at least as long as `server` and its locations did.
+
+        Also finish the requests of clients that disconnect, if one of these blocks did so.
+        """
         for scope in (server, *all_within(server)):
             if scope.value("proxy_ignore_client_abort") == "on":
                 listener.options["abort_on_close"] = False
             for name in ("client_body_timeout", "keepalive_timeout", "send_timeout"):
-                if (each := scope.last(name)) is None:
+                if (directive := scope.last(name)) is None:
                     continue
-                seconds = seconds_of(each.value) or 0
+                seconds = seconds_of(directive.value) or 0
                 if seconds > IDLE_S:
                     listener.wait_for_client(min(seconds, IDLE_S_MAX))
+                # A listener's idle time-out lies between the default and `IDLE_S_MAX`.
                 if seconds > IDLE_S_MAX or (seconds < IDLE_S and name != "keepalive_timeout"):
-                    self.notes.about(each, _ONE_IDLE_TIME)
+                    self.notes.about(directive, _ONE_IDLE_TIME)
 
     def _read_routes(self, socket: ListenSocket, listener: ListenerDraft) -> None:
         """Add the routes of all servers, in the order in which nginx looks for hosts."""
-        found: list[_HostRoutes] = []
-        patterns = [each for each in socket.owners if "*" in each or each.startswith("~")]
-        lost = [line for server in socket.servers[1:] for line in server.lost_names]
-        for line in socket.servers[0].lost_names:
-            self.notes.about(line, _NO_NAME)
-        closing = [RouteDraft(ALWAYS, {}, line.place, loss=Loss(line, _NO_NAME)) for line in lost]
-        found.append((_BEFORE_EXPRESSIONS, ALWAYS, closing))
-        for server in {id(each): each for each in socket.servers}.values():
+        host_routes: list[_HostRoutes] = []
+        patterns = [host for host in socket.owners if "*" in host or host.startswith("~")]
+
+        # Routes cannot tell which hosts belong to a restricted server with an unconvertible name.
+        # So all hosts that get as far as the regexes are refused, unless that server is the
+        # default one, which gets unmatched hosts anyway.
+        lost_names = [name for server in socket.servers[1:] for name in server.lost_names]
+        for name in socket.servers[0].lost_names:
+            self.notes.about(name, _NO_NAME)
+        refusals = [
+            RouteDraft(ALWAYS, {}, name.place, loss=Loss(name, _NO_NAME)) for name in lost_names
+        ]
+        host_routes.append((_BEFORE_EXPRESSIONS, ALWAYS, refusals))
+
+        for server in {id(block): block for block in socket.servers}.values():  # Each server once.
             self.common.losses += socket.losses.get(id(server), ())
-            answers = read_routes(ServerDraft(self.common, server.scope, listener, self.timeouts))
+            routes = read_routes(ServerDraft(self.common, server.scope, listener, self.timeouts))
             is_default = server is socket.servers[0]
-            names = [each for each in server.names if socket.owners.get(each) is server]
-            for turn, group in groupby(sorted(names, key=lookup_order), lookup_order):
-                # The default server answers for all other hosts anyway.
-                own = [e for e in group if not is_default or lost or _is_among(e, patterns)]
-                is_expression = bool(own) and own[0].startswith("~")
-                order = (turn[0], patterns.index(own[0])) if is_expression else turn
-                found.append((order, one_of(map(host_criterion, own)), answers))
+            names = [host for host in server.names if socket.owners.get(host) is server]
+            for rank, group in groupby(sorted(names, key=lookup_order), lookup_order):
+                # The default server gets all unmatched hosts. So it needs routes by name only if
+                # a refusal or a pattern would otherwise take the request first.
+                hosts = [
+                    host
+                    for host in group
+                    if not is_default or lost_names or _is_among(host, patterns)
+                ]
+                # nginx tries regexes in the order of the file.
+                is_regex = bool(hosts) and hosts[0].startswith("~")
+                sort_key = (rank[0], patterns.index(hosts[0])) if is_regex else rank
+                host_routes.append((sort_key, one_of(map(host_criterion, hosts)), routes))
             if is_default:
-                found.append((_LAST, ALWAYS, answers))
-        self._add_routes(listener, sorted(found, key=itemgetter(0)))
+                host_routes.append((_LAST, ALWAYS, routes))
+        self._add_routes(listener, sorted(host_routes, key=itemgetter(0)))
 
     def _add_routes(self, listener: ListenerDraft, servers: Iterable[_HostRoutes]) -> None:
+        """Give `listener` the routes of `servers`, each narrowed to the hosts of its server."""
         rules = OrderedRules[RouteDraft](ROUTES_MAX)
-        for turn, hosts, answers in servers:
-            for answer in answers:
-                where = all_of([hosts, answer.where])
-                if answer.loss is None:
-                    rules.add(where, answer)
-                else:  # Keep the routes behind this refusal, because the user will remove it.
-                    rules.routes += [(case, answer) for case in rules.untaken(where)]
-                    self._places_of(answer.loss)
-            if turn not in (_BEFORE_EXPRESSIONS, _LAST):
+        for sort_key, hosts, routes in servers:
+            for route in routes:
+                where = all_of([hosts, route.where])
+                if route.loss is None:
+                    rules.add(where, route)
+                else:
+                    # This refusal stands in for a lost access rule. The user will remove it, so it
+                    # bypasses `add`, which would drop the routes that it shadows.
+                    rules.routes += [(case, route) for case in rules.untaken(where)]
+                    self._places_of(route.loss)  # The rule gets its note even without a route.
+            if sort_key not in (_BEFORE_EXPRESSIONS, _LAST):
                 # A request for these hosts must not fall through to another server's routes.
                 rules.add(hosts, RouteDraft(hosts, refusal(NOT_FOUND), self.http.place))
-        for case, answer in _needed(rules.routes):
-            options = options_of(case, answer.options)
-            if answer.loss is None:
-                listener.routes.append(Row(answer.place, options, answer.comment))
+
+        for case, route in _needed(rules.routes):
+            options = options_of(case, route.options)
+            if route.loss is None:
+                listener.routes.append(Row(route.place, options, route.comment))
             else:
-                place = Requests(listener, options, len(listener.routes))
-                self._places_of(answer.loss).append(place)
+                # The `closing` module inserts the refusal at this index later.
+                requests = Requests(listener, options, len(listener.routes))
+                self._places_of(route.loss).append(requests)
         listener.options["first_route_wins"] = True
 
-    def _places_of(self, loss: Loss) -> list[Requests]:
-        """Register a loss once, and return its list of places to close, for the caller to fill."""
-        key = loss.line.place, loss.line.text, loss.instead
+    def _places_of(self, lost_rule: Loss) -> list[Requests]:
+        """Register a lost access rule once, and return the list of requests to refuse for it.
+
+        The caller appends to that list. The draft reads it later, through its `copy` method.
+        """
+        key = lost_rule.line.place, lost_rule.line.text, lost_rule.instead
         if key not in self.closed:
             self.closed[key] = []
-            is_doubt = loss.is_doubt and not _refuses_by_query(loss.line)
-            self.draft.lost.append(LostRule(*key, self.closed[key].copy, is_doubt))
+            is_uncertain = lost_rule.is_doubt and not _refuses_by_query(lost_rule.line)
+            self.draft.lost.append(LostRule(*key, self.closed[key].copy, is_uncertain))
         return self.closed[key]
 
     def _trusted(self, socket: ListenSocket) -> list[str]:
-        """Return the proxies in front whose header fields are trusted."""
-        found: dict[str, None] = {}
+        """Return the addresses of the proxies in front that any server at this address trusts."""
+        proxies: dict[str, None] = {}
         for server in socket.servers:
-            for each in server.scope.group("set_real_ip_from"):
-                if each.words and fits("listener.*.trusted_proxies", each.words[0]):
-                    found.setdefault(each.words[0])
-                elif each.value != "unix:":
-                    self.notes.about(each, "expected an address or a network; left out")
+            for directive in server.scope.group("set_real_ip_from"):
+                if directive.words and fits("listener.*.trusted_proxies", directive.words[0]):
+                    proxies.setdefault(directive.words[0])
+                elif directive.value != "unix:":
+                    self.notes.about(directive, "expected an address or a network; left out")
             header = server.scope.last("real_ip_header")
+            # Without `real_ip_header`, nginx reads X-Real-IP, which needs the note too.
             header = header or next(iter(server.scope.peek("set_real_ip_from")), None)
             if header is not None and header.text.lower().split()[-1] not in _CLIENT_FIELDS:
-                instead = (
+                advice = (
                     "meshlb reads the client's address from X-Forwarded-For or Forwarded: have "
                     "the proxy in front send one of these"
                 )
-                self.notes.about(header, instead)
-        return list(found)
+                self.notes.about(header, advice)
+        return list(proxies)
 
     # TLS -------------------------------------------------------------------------------------
 
     def _read_tls(self, address: Address, socket: ListenSocket, listener: ListenerDraft) -> None:
+        """Convert the certificates and the TLS settings of all servers at one address."""
         tls = listener.options.setdefault("tls", {})
-        read: set[int] = set()
+        added_ids: set[int] = set()
         for server in socket.servers:
             scope = server.scope
             certificates = scope.group("ssl_certificate")
             keys = scope.group("ssl_certificate_key")
-            # Servers may inherit the same one.
-            if certificates and id(certificates[0]) not in read:
-                read.add(id(certificates[0]))
+            # Servers may inherit the same certificates; add them only once.
+            if certificates and id(certificates[0]) not in added_ids:
+                added_ids.add(id(certificates[0]))
                 for cert, key in zip(certificates, keys, strict=False):
                     if cert.words and key.words and "$" not in cert.text:
-                        files = [str(self.directory / each.words[0]) for each in (cert, key)]
+                        files = [str(self.directory / part.words[0]) for part in (cert, key)]
                         listener.add_certificate(cert.place, files[0], files[1])
             tls |= tls_versions(scope, self.notes)
-            # A handshake comes before everything else, even before a `return`.
-            lines = [*scope.group("ssl_reject_handshake")]
-            if any(each.value != "off" for each in scope.peek("ssl_verify_client")):
-                lines += scope.group("ssl_ocsp")
-            socket.losses[id(server)] = [*filter(None, map(loss_of, lines))]
+
+            # These refuse clients in the handshake, which comes before everything else, even
+            # before a `return`. So they are lost access rules for the whole server.
+            handshake_rules = [*scope.group("ssl_reject_handshake")]
+            if any(directive.value != "off" for directive in scope.peek("ssl_verify_client")):
+                handshake_rules += scope.group("ssl_ocsp")
+            socket.losses[id(server)] = [*filter(None, map(loss_of, handshake_rules))]
+
         self._read_clients(socket, tls)
         if not listener.certificates:
+            # The listener is written as a comment, with example paths for the user to replace.
             listener.waits_for = "a certificate"
             tls |= {"cert": "tls/cert.pem", "key": "tls/key.pem"}
-            instead = ROUTE_LOST + "set `cert` and `key` of the listener"
-            self.notes.add(socket.place, f"listen {address} without a certificate", instead)
+            advice = ROUTE_LOST + "set `cert` and `key` of the listener"
+            self.notes.add(socket.place, f"listen {address} without a certificate", advice)
 
     def _read_clients(self, socket: ListenSocket, tls: Options) -> None:
-        """Read each server's client certificate checks; the default server's cover other names."""
-        serving = [each for each in socket.servers if not _is_closed(each)]
-        demands = [demands_on_clients(each.scope, self.directory) for each in serving]
-        is_default = bool(serving) and serving[0] is socket.servers[0]
-        are_alike = bool(demands) and all(each == demands[0] for each in demands)
-        usual = demands[0] if is_default or are_alike else {}
-        tls |= usual
+        """Convert how each server verifies client certificates (mutual TLS).
+
+        The default server's settings apply to the whole listener. A server that differs gets an
+        entry in `hosts` of `tls`.
+        """
+        serving = [server for server in socket.servers if not _is_closed(server)]
+        server_options = [demands_on_clients(server.scope, self.directory) for server in serving]
+        default_is_serving = bool(serving) and serving[0] is socket.servers[0]
+        are_alike = bool(server_options) and all(
+            options == server_options[0] for options in server_options
+        )
+        listener_options = server_options[0] if default_is_serving or are_alike else {}
+        tls |= listener_options
+
         hosts: dict[str, Options] = {}
-        for server, own in zip(serving, demands, strict=True):
+        for server, own_options in zip(serving, server_options, strict=True):
             names = [name for name in server.names if socket.owners.get(name) is server]
-            exact = [name for name in names if fits("listener.*.tls.hosts.*.names", name)]
-            if own != usual and exact:
-                hosts[exact[0]] = {"names": exact, **own}
-            if own and own != usual and exact != names:
+            listable_names = [name for name in names if fits("listener.*.tls.hosts.*.names", name)]
+            if own_options != listener_options and listable_names:
+                hosts[listable_names[0]] = {"names": listable_names, **own_options}
+            # `hosts` cannot list every name. Under the other names, clients would skip this
+            # server's verification, or face one that it did not have.
+            if own_options and own_options != listener_options and listable_names != names:
                 verify = server.scope.last("ssl_verify_client")
                 assert verify is not None
                 socket.losses[id(server)].append(Loss(verify, _ONE_SITE))
-            elif own != usual and exact != names:
+            elif own_options != listener_options and listable_names != names:
                 self.notes.add(server.block.place, "ssl_verify_client off", _ONE_SITE)
         if hosts:
             tls["hosts"] = [*hosts.values()]
@@ -461,57 +569,67 @@ class _Http:
 
 _BEFORE_EXPRESSIONS: Final = (3, -1)
 _LAST: Final = (4, 0)
-"""Sort keys next to those of `lookup_order`: for `lost_names`, and for the default server."""
+"""Sort keys that fit between those of `lookup_order`: one for the refusals for `lost_names`, just
+before the regexes, and one for the default server, after everything else.
+"""
 
 
-def _refuses_by_query(line: Directive) -> bool:
-    """Return whether an `if` refuses a parameter in `$request_uri`, which no route looks for."""
-    names_parameter = re.match(r"if \( ?\$request_uri ~\*? .*[\w)]=", line.text)
-    return bool(names_parameter) and any(map(is_error, line.block or ()))
+def _refuses_by_query(directive: Directive) -> bool:
+    """Return whether a directive is an `if` that refuses a query parameter in `$request_uri`.
+
+    Routes test only the path there, so such a rule is certainly lost.
+    """
+    names_parameter = re.match(r"if \( ?\$request_uri ~\*? .*[\w)]=", directive.text)
+    return bool(names_parameter) and any(map(is_error, directive.block or ()))
 
 
 def _is_among(host: str, patterns: Iterable[str]) -> bool:
-    """Return whether another pattern may match the hosts that `host` does."""
-    own = frozenset([host_criterion(host)])
-    return any(joined(own, frozenset([host_criterion(each)])) for each in patterns if each != host)
+    """Return whether another one of `patterns` may match a host that `host` matches."""
+    host_case = frozenset([host_criterion(host)])
+    return any(
+        joined(host_case, frozenset([host_criterion(other)])) for other in patterns if other != host
+    )
 
 
 def _needed(routes: Sequence[tuple[Case, RouteDraft]]) -> Sequence[tuple[Case, RouteDraft]]:
     """Drop each 404 route that shadows no later route, as unmatched requests get 404 anyway."""
-    found: list[tuple[Case, RouteDraft]] = []
-    later: dict[str, list[Case]] = {}
-    for case, answer in reversed(routes):
-        host = next((each.value for each in case if each.option == "host" and each.holds), "")
-        if answer.options.get("refuse") != NOT_FOUND:
-            later.setdefault(host if "*" not in host else "", []).append(case)
+    kept: list[tuple[Case, RouteDraft]] = []
+    # The cases of the later routes that are not a 404, by host; "" is for any host or a wildcard.
+    later_cases: dict[str, list[Case]] = {}
+    for case, route in reversed(routes):
+        host = next((test.value for test in case if test.option == "host" and test.holds), "")
+        if route.options.get("refuse") != NOT_FOUND:
+            later_cases.setdefault(host if "*" not in host else "", []).append(case)
         elif not any(
-            joined(case, each)
-            for there in ({host, ""} if host and "*" not in host else later)
-            for each in later.get(there, ())
+            joined(case, later_case)
+            for later_host in ({host, ""} if host and "*" not in host else later_cases)
+            for later_case in later_cases.get(later_host, ())
         ):
             continue
-        found.append((case, answer))
-    return found[::-1]
+        kept.append((case, route))
+    return kept[::-1]
 
 
 def _is_closed(server: ServerBlock) -> bool:
-    """Return whether a server refuses everybody, as many do for unknown names."""
+    """Return whether a server refuses everybody, as many default servers do for unknown hosts."""
     has_exceptions = server.block.names & {"break", "if", "location", "rewrite"}
     if closing_status(server.scope) is not None and not has_exceptions:
         return True
-    return any(each.value == "on" for each in server.scope.peek("ssl_reject_handshake"))
+    return any(directive.value == "on" for directive in server.scope.peek("ssl_reject_handshake"))
 
 
 def _read_header_limits(socket: ListenSocket, listener: ListenerDraft) -> None:
     """Give request headers the most time and space that one of the listener's servers gave them."""
-    default = socket.servers[0].scope
-    servers = [each.scope for each in socket.servers if not _is_closed(each)]
-    # Until it has read `Host`, nginx uses the limits of the default server, even of a closed one.
+    default_server = socket.servers[0].scope
+    servers = [server.scope for server in socket.servers if not _is_closed(server)]
+    # Until it has read `Host`, nginx uses the limits of the default server, even if that server
+    # refuses everybody.
     name = "client_header_timeout"
-    times = [seconds_of(each.value(name) or default.value(name)) for each in servers]
-    times += filter(None, [seconds_of(default.value(name))])
-    sizes = [*map(_header_bytes, servers), *filter(None, [_header_bytes(default)])]
-    if seconds := shared_limit(times, TimeoutSettings.model_fields["head_s"].default):
+    timeouts = [seconds_of(scope.value(name) or default_server.value(name)) for scope in servers]
+    timeouts += filter(None, [seconds_of(default_server.value(name))])
+    sizes = [*map(_header_bytes, servers), *filter(None, [_header_bytes(default_server)])]
+
+    if seconds := shared_limit(timeouts, TimeoutSettings.model_fields["head_s"].default):
         listener.options.setdefault("timeouts", {})["head"] = seconds
     default_bytes = ListenerSettings.model_fields["max_head_bytes"].default
     if size_bytes := shared_limit(sizes, default_bytes):
@@ -519,6 +637,7 @@ def _read_header_limits(socket: ListenSocket, listener: ListenerDraft) -> None:
 
 
 def _header_bytes(server: Scope) -> int | None:
+    """Return the total size of a server's `large_client_header_buffers`; None if not set."""
     buffers = server.last("large_client_header_buffers")
     if buffers is None or not buffers.words[1:]:
         return None

@@ -2,7 +2,7 @@
 
 After `rewrite`, `try_files` or `index`, nginx looks for a location again, and applies its rules
 too. In meshlb a request takes only one route. So if `/old` is rewritten to a protected `/admin`,
-`/old` is closed; `server_draft` defines that term.
+the import fails closed: it refuses the requests for `/old`, and tells the user why in a note.
 """
 
 import os
@@ -44,19 +44,24 @@ _SEARCHES_AGAIN: Final = (
     "add them to this one"
 )
 _FOLDERS: Final = one_of([Criterion("path_regex", "/$")])
+"""The condition that a request is for a folder, that is, its path ends with `/`."""
 
 
 def _locations_for(
     server: ServerDraft, where: Condition, after: LocationRule | None = None
 ) -> Iterator[Scope]:
-    """Yield the locations that may answer the requests of `where`."""
-    for rule in server.rules[server.rules.index(after) + 1 if after else 0 :]:
+    """Yield the locations that may answer the requests that meet `where`.
+
+    With `after`, only the later rules count, and only those that routes can express.
+    """
+    start = server.rules.index(after) + 1 if after else 0
+    for rule in server.rules[start:]:
         server.count_steps(1)
-        both = all_of([where, rule.where])
-        if both and not rule.folder and (after is None or certain(both)):
+        overlap = all_of([where, rule.where])
+        if overlap and not rule.folder and (after is None or certain(overlap)):
             yield rule.scope
-            if both == where:
-                return
+            if overlap == where:
+                return  # This location takes all of the requests.
 
 
 def has_stricter_rules(
@@ -65,159 +70,231 @@ def has_stricter_rules(
     where: Condition,
     after: LocationRule | None = None,
 ) -> bool:
-    """Return whether `scopes` have access rules that a location for `where` lacks."""
-    needed = set().union(*map(restrictions, scopes))
-    return bool(needed) and any(
-        needed - restrictions(e) for e in _locations_for(server, where, after)
+    """Return whether `scopes` have access rules that a location for `where` lacks.
+
+    With `after`, only the locations that come after that rule are compared.
+    """
+    required_rules = set().union(*map(restrictions, scopes))
+    return bool(required_rules) and any(
+        required_rules - restrictions(location) for location in _locations_for(server, where, after)
     )
 
 
 def _locations_for_target(server: ServerDraft, target: str) -> Iterator[Scope]:
     """Yield the locations for the path `target`, and those to which they pass requests on."""
     targets = [target]
-    for text in targets:
+    for text in targets:  # The loop appends further targets, and so visits them too.
         if re.match(r"@.*\$|\$(?!\d|(?:request_)?uri)", text):
+            # The variable in this target may spell the name of any named location.
             targets += [name for name in server.named if name not in targets]
-        path, rest, _ = re.split(r"\?|\$is_args", text)[0].partition("$")
-        test = Criterion("path", escaped(path or "/") + "*" * len(rest), is_exact=not rest)
+
+        # From the first variable on, the path may be anything.
+        path, dollar_sign, _ = re.split(r"\?|\$is_args", text)[0].partition("$")
+        wildcard = "*" if dollar_sign else ""
+        path_criterion = Criterion(
+            "path", escaped(path or "/") + wildcard, is_exact=not dollar_sign
+        )
         for scope in (
-            [server.named[text]] if text in server.named else _locations_for(server, one_of([test]))
+            [server.named[text]]
+            if text in server.named
+            else _locations_for(server, one_of([path_criterion]))
         ):
             yield scope
-            for each in scope.blocks[0].all("rewrite", "try_files"):
+            for directive in scope.blocks[0].all("rewrite", "try_files"):
                 server.count_steps(1)
-                new = "".join(each.words[1:2] if each.name == "rewrite" else each.words[-1:])
-                if new[:1] in "/@$" and new not in targets and _passes_on(each, test):
-                    targets.append(new)
+                next_target = "".join(
+                    directive.words[1:2] if directive.name == "rewrite" else directive.words[-1:]
+                )
+                if (
+                    next_target[:1] in "/@$"
+                    and next_target not in targets
+                    and _passes_on(directive, path_criterion)
+                ):
+                    targets.append(next_target)
 
 
 def close_if_server_refuses(
-    server: ServerDraft, line: Directive, path: str, where: Condition
+    server: ServerDraft, directive: Directive, path: str, where: Condition
 ) -> None:
-    """Close `where` if an `if` of the server refuses the `path` of an internal redirect."""
-    moved = server.variables.branch(hidden_addresses(server.scope, server.listener.options))
-    moved.assign("uri", re.split(r"\?|\$is_args", path)[0], EVERYBODY)
-    for each in server.scope.blocks[0].all("if"):
+    """Refuse the requests of `where` that an `if` of the server refuses after a redirect.
+
+    `directive` redirects them internally to `path`, whereupon nginx runs the server's `if`s again.
+    """
+    variables = server.variables.branch(hidden_addresses(server.scope, server.listener.options))
+    variables.assign("uri", re.split(r"\?|\$is_args", path)[0], EVERYBODY)
+    for if_block in server.scope.blocks[0].all("if"):
         server.count_steps(1)
-        is_about_path = re.search(r"\$(?:document_)?uri\b", each.text) and refuses(each)
-        if is_about_path and (test := certain(moved.condition_of(each).strict)):
-            server.close(all_of([where, test]), Loss(line, _SEARCHES_AGAIN))
+        refuses_by_path = re.search(r"\$(?:document_)?uri\b", if_block.text) and refuses(if_block)
+        if refuses_by_path and (refused := certain(variables.condition_of(if_block).strict)):
+            server.close(all_of([where, refused]), Loss(directive, _SEARCHES_AGAIN))
 
 
 def close_if_target_restricted(
-    server: ServerDraft, line: Directive, target: str, scope: Scope, where: Condition
+    server: ServerDraft, directive: Directive, target: str, scope: Scope, where: Condition
 ) -> bool:
-    """Close `where`, and return True, if a location for the path `target` has other rules."""
-    found = [*_locations_for_target(server, target)]
-    needed = set().union(*map(restrictions, found))
+    """Refuse the requests of `where` if their internal redirect leads to further access rules.
+
+    `directive`, which is in `scope`, redirects them to the path `target`. Returns whether they are
+    refused.
+    """
+    target_scopes = [*_locations_for_target(server, target)]
+    target_rules = set().union(*map(restrictions, target_scopes))
     if scope is server.scope:
-        is_lost = has_stricter_rules(server, found, where)
-    else:  # The same `if` may refuse the new path.
-        is_lost = bool(needed - {e for e in restrictions(scope) if "$uri" not in e[0]})
-    if is_lost:
-        is_sure = any(restrictions(each, surely=True) for each in found)
-        server.close(where, Loss(line, _SEARCHES_AGAIN, not is_sure))
-    return is_lost
+        # The server rewrites before a location is chosen. A route sees only the old path, so
+        # compare with the locations for that one.
+        skips_rules = has_stricter_rules(server, target_scopes, where)
+    else:
+        # A rule that tests `$uri` does not count as applied: it may refuse the new path.
+        skips_rules = bool(
+            target_rules - {rule for rule in restrictions(scope) if "$uri" not in rule[0]}
+        )
+    if skips_rules:
+        is_certain = any(restrictions(target_scope, surely=True) for target_scope in target_scopes)
+        server.close(where, Loss(directive, _SEARCHES_AGAIN, is_doubt=not is_certain))
+    return skips_rules
 
 
 def follow_fallback_and_index(
-    server: ServerDraft, scope: Scope, here: Condition, options: Options
+    server: ServerDraft, scope: Scope, in_location: Condition, options: Options
 ) -> None:
-    """Handle the files for which nginx looks for a location again: a fallback, and an index."""
-    tries = scope.blocks[0].last("try_files")
-    if tries and "fallback" in options and (page := tries.words[-1]).startswith("/"):
-        there = server.locations.find(page.partition("?")[0]) or server.scope
-        close_if_server_refuses(server, tries, page, here)
-        is_closed = close_if_target_restricted(server, tries, page, scope, here)
-        if not is_closed and _edits(there) != _edits(scope):
-            server.http.notes.about(tries, _SEARCHES_AGAIN)
-    if tries and "$uri/" not in tries.words:
-        if tries.words[:1] == ("$uri",) and {*tries.words} <= {"$uri", "$uri.html", "=404"}:
-            server.add(all_of([here, _FOLDERS]), refusal(NOT_FOUND), scope)
+    """Check the internal redirects of a location with files: to a fallback, and to an index page.
+
+    nginx looks for a location again for both, whereas the route with `options` just sends the file.
+    Requests that would skip an access rule in this way are refused. Other differences become notes.
+    """
+    try_files = scope.blocks[0].last("try_files")
+    if try_files and "fallback" in options and (page := try_files.words[-1]).startswith("/"):
+        target_scope = server.locations.find(page.partition("?")[0]) or server.scope
+        close_if_server_refuses(server, try_files, page, in_location)
+        is_refused = close_if_target_restricted(server, try_files, page, scope, in_location)
+        if not is_refused and _edits(target_scope) != _edits(scope):
+            server.http.notes.about(try_files, _SEARCHES_AGAIN)
+
+    if try_files and "$uri/" not in try_files.words:
+        # Without `$uri/`, nginx does not look for an index page, but meshlb does.
+        if try_files.words[:1] == ("$uri",) and {*try_files.words} <= {"$uri", "$uri.html", "=404"}:
+            server.add(all_of([in_location, _FOLDERS]), refusal(NOT_FOUND), scope)
             return
-        if options.get("fallback", "index.html") != "index.html" and os.path.exists(
-            f"{options['files']}/index.html"
-        ):
-            server.http.notes.about(tries, "a folder gets its `index.html`")
-        if "$uri" not in tries.words or "$uri/index.html" in tries.words:
+        has_other_fallback = options.get("fallback", "index.html") != "index.html"
+        if has_other_fallback and os.path.exists(f"{options['files']}/index.html"):
+            server.http.notes.about(try_files, "a folder gets its `index.html`")
+        if "$uri" not in try_files.words or "$uri/index.html" in try_files.words:
             return
+
+    # meshlb knows only `index.html`, but nginx prefers the files that `index` lists before it.
     names = nginx_files.index_names(scope)
-    earlier = [*takewhile(lambda name: name != "index.html", names)]
-    earlier = [name for name in earlier if os.path.isfile(f"{options['files']}/{name}")]
-    for line in scope.peek("index") if earlier else ():
-        server.http.notes.about(line, "a folder gets its `index.html`")
+    preferred_indexes = [*takewhile(lambda name: name != "index.html", names)]
+    preferred_indexes = [
+        name for name in preferred_indexes if os.path.isfile(f"{options['files']}/{name}")
+    ]
+    if preferred_indexes:
+        for directive in scope.peek("index"):
+            server.http.notes.about(directive, "a folder gets its `index.html`")
+
     block = scope.blocks[0]
-    folder = "".join(block.words[-1:]).rstrip("/") if "~" not in block.value else ""
-    close_if_server_refuses(server, block, f"{folder}/index.html", all_of([here, _FOLDERS]))
-    if block.value in ("=", "~", "~*") and re.search(
-        r"/[?)]*\$" if "~" in block.value else "/$", text := block.words[-1]
-    ):
-        # The location may match a folder, but not the files in it.
-        page = f"{text}index.html" if block.value == "=" else "/$1"
-        line = replace(block, name="the index page of location")
-        close_if_target_restricted(server, line, page, scope, all_of([here, _FOLDERS]))
-    for there in all_within(server.scope):
-        folders = any_of(_folders_led_to(there, name) for name in (*earlier, "index.html"))
-        if not (where := all_of([here, folders])):
+    modifier = block.value  # Or the path, if the location has no modifier.
+    folder = "".join(block.words[-1:]).rstrip("/") if "~" not in modifier else ""
+    close_if_server_refuses(server, block, f"{folder}/index.html", all_of([in_location, _FOLDERS]))
+    if modifier in ("=", "~", "~*"):
+        text = block.words[-1]
+        ends_with_slash = re.search(r"/[?)]*\$" if "~" in modifier else "/$", text)
+        if ends_with_slash:
+            # The location may match a folder, but not the files in it. For a regex, the index
+            # page may have any path.
+            page = f"{text}index.html" if modifier == "=" else "/$1"
+            directive = replace(block, name="the index page of location")  # This is for the note.
+            close_if_target_restricted(
+                server, directive, page, scope, all_of([in_location, _FOLDERS])
+            )
+
+    # Another location, such as `~ \.html$`, may get the index pages of this one's folders.
+    for target_scope in all_within(server.scope):
+        folders = any_of(
+            _folders_led_to(target_scope, name) for name in (*preferred_indexes, "index.html")
+        )
+        if not (where := all_of([in_location, folders])):
             continue
-        line = replace(there.blocks[0], name="the index page in location")
-        if restrictions(there) - restrictions(scope):
-            server.close(where, Loss(line, _SEARCHES_AGAIN))
-        elif _edits(there) != _edits(scope) and (not tries or "$uri/" in tries.words):
-            server.http.notes.about(line, _SEARCHES_AGAIN)
+        directive = replace(target_scope.blocks[0], name="the index page in location")
+        if restrictions(target_scope) - restrictions(scope):
+            server.close(where, Loss(directive, _SEARCHES_AGAIN))
+        elif _edits(target_scope) != _edits(scope) and (
+            not try_files or "$uri/" in try_files.words
+        ):
+            server.http.notes.about(directive, _SEARCHES_AGAIN)
 
 
 def fallback_of(server: ServerDraft, scope: Scope) -> tuple[Directive, Scope] | None:
-    """Return the location that gets requests for missing files, and the line that says so."""
+    """Return where a location passes the requests for missing files on to.
+
+    That is (the `try_files` or `error_page 404` that says so, the other location). It is None
+    unless the target is a named location, or another location with `proxy_pass`.
+    """
     location = scope.blocks[0]
-    for each in (*reversed(list(location.all("try_files"))), *location.all("error_page")):
-        target = "".join(each.words[-1:])
-        if each.name == "error_page" and "404" not in each.words:
+    for directive in (*reversed(list(location.all("try_files"))), *location.all("error_page")):
+        target = "".join(directive.words[-1:])
+        if directive.name == "error_page" and "404" not in directive.words:
             continue
         if target.startswith("=") and target != "=404":
             return None
-        if (there := server.named.get(target)) is not None:
-            return each, there
-        if each.name == "try_files" and target.startswith("/"):
-            there = server.locations.find(re.split(r"[?$]", target)[0])
-            if there and there is not scope and any(there.blocks[0].all("proxy_pass")):
-                return each, there
-        if target != "=404":
+        if (target_scope := server.named.get(target)) is not None:
+            return directive, target_scope
+        if directive.name == "try_files" and target.startswith("/"):
+            target_scope = server.locations.find(re.split(r"[?$]", target)[0])
+            if (
+                target_scope
+                and target_scope is not scope
+                and any(target_scope.blocks[0].all("proxy_pass"))
+            ):
+                return directive, target_scope
+        if target != "=404":  # Only after `=404` does nginx go on to an `error_page 404`.
             break
     return None
 
 
-def _passes_on(line: Directive, path: Criterion) -> bool:
-    """Return whether a `try_files` or `rewrite` may pass the requests for `path` on."""
-    if line.name == "try_files":
+def _passes_on(directive: Directive, path: Criterion) -> bool:
+    """Return whether a `try_files` or `rewrite` may redirect requests for `path` internally."""
+    if directive.name == "try_files":
         return True
-    stays = redirects(line) or line.words[2:] == ("break",)
-    return not stays and bool(all_of([one_of([path]), paths_matching(line.value)]))
+    skips_location_search = redirects(directive) or directive.words[2:] == ("break",)
+    return not skips_location_search and bool(
+        all_of([one_of([path]), paths_matching(directive.value)])
+    )
 
 
 def _edits(scope: Scope) -> list[str]:
+    """Return the texts of the directives, other than access rules, that shape a response."""
     names = ("add_header", "expires", "limit_req", "proxy_pass", "return")
-    return [each.text for name in names for each in scope.peek(name)]
+    return [directive.text for name in names for directive in scope.peek(name)]
 
 
 def _folders_led_to(location: Scope, index: str) -> Condition:
-    """Return the folders whose file `index` may be in `location`, although they are not."""
+    """Return the folders that `location` may match once the file name `index` is appended."""
     block = location.blocks[0]
     text = "".join(block.words[-1:])
     if (expression := expression_in(block)) is None:
-        folder, _, begun = text.rpartition("/")
-        is_index = begun == index or (begun and index.startswith(begun) and block.value != "=")
-        return one_of([Criterion("path", f"{escaped(folder)}/", is_exact=True)] if is_index else ())
+        # A prefix or an exact path has to end with the file's name, or with its beginning.
+        folder, _, last_segment = text.rpartition("/")
+        matches_index = last_segment == index or (
+            last_segment and index.startswith(last_segment) and block.value != "="
+        )
+        return one_of(
+            [Criterion("path", f"{escaped(folder)}/", is_exact=True)] if matches_index else ()
+        )
+
+    # For a regex, this is a guess: try some folders, and look for the file's extension in it.
     compiled = path_expression_of(expression.text)
     folder = compiled.beginning.decode(errors="replace").rpartition("/")[0]
-    samples = [f"{folder}/", f"{folder}/a/", *(f"/{w}/" for w in re.findall(r"\w[\w/-]*\w", text))]
-    is_index = any(
-        compiled.matches((each + index).encode()) > compiled.matches(each.encode())
-        for each in samples
+    samples = [
+        f"{folder}/",
+        f"{folder}/a/",
+        *(f"/{word}/" for word in re.findall(r"\w[\w/-]*\w", text)),
+    ]
+    matches_index = any(
+        compiled.matches((sample + index).encode()) and not compiled.matches(sample.encode())
+        for sample in samples
     )
-    below = one_of([Criterion("path_regex", f"(?i)^{re.escape(folder)}(?:/.*)?/$")])
-    return (
-        below
-        if is_index or re.search(rf"\b{re.escape(index.rpartition('.')[2])}\b", text)
-        else NEVER
-    )
+    all_subfolders = one_of([Criterion("path_regex", f"(?i)^{re.escape(folder)}(?:/.*)?/$")])
+    extension = index.rpartition(".")[2]
+    if matches_index or re.search(rf"\b{re.escape(extension)}\b", text):
+        return all_subfolders
+    return NEVER

@@ -1,7 +1,11 @@
-"""Finds where the variables in a key, such as `hash $room`, come from in a request.
+"""Finds out from which part of a request an upstream's hash key, such as `hash $room`, comes.
 
-After `set $room $arg_id`, that key is the query parameter `id`, which a sticky rule can read.
-Variables are traced back through `set`, `map` and the groups of regular expressions.
+meshlb's sticky rules read the request itself, and know no variables. After `set $room $arg_id`,
+that key is the query parameter `id`, which a sticky rule can read. Variables are traced back
+through `set`, `map` and the groups of regular expressions.
+
+The result is `Keys`: the parts of a request from which the value may come, each a `ForeignKey`, in
+the order in which they are tried.
 """
 
 import re
@@ -29,13 +33,16 @@ from meshlb.foreign_config.session_keys import (
 
 _VARIABLE: Final = re.compile(r"\$\{?(\d|\w+)\}?", re.ASCII)
 _WITH_QUERY: Final = re.compile(r"\$uri(?:\$is_args|\?)?\$(?:args|query_string)\b")
+"""Matches the path followed by the query, which is treated like `$request_uri`."""
 _CUT_NAME: Final = re.compile(r"\$(?:cookie|http)_\w+[.-]\w")
 """Matches `$cookie_connect.sid`, which nginx reads as `$cookie_connect` plus the text `.sid`."""
 
 _NAMED_GROUP: Final = re.compile(r"\(\?P?<(\w+)>")
 _TEST: Final = re.compile(r"\( ?(\$\w+) ?(?:(!?=|!?~\*?) (.*?) ?)?\)")
+"""Matches the condition of an `if`; the groups are the variable, the operator and the value."""
 
 _SOURCES: Final = {"cookie": "app-cookie", "http": "header", "arg": "query"}
+"""The `by` of a sticky rule for each prefix of a variable, such as `cookie` in `$cookie_id`."""
 _BUILT_IN: Final[Mapping[str, Keys]] = {
     **{name: [ForeignKey("source-ip")] for name in ADDRESSES},
     **{
@@ -52,27 +59,29 @@ _BUILT_IN: Final[Mapping[str, Keys]] = {
     **dict.fromkeys(("proxy_host", "request_id", "scheme", "server_port"), ()),
 }
 _IN_CAPITALS: Final = ("jsessionid", "phpsessid")
+"""Cookies whose names are always in upper case."""
 _IN_SMALL_LETTERS: Final = ("csrftoken", "laravel_session", "route", "sessionid", "srv_id")
 """Cookies of applications and proxies whose names are always in lower case."""
 
 
 def _built_in(variable: str) -> Keys:
-    """Return the keys for a variable of nginx itself.
+    """Return the keys for a built-in variable of nginx.
 
     nginx ignores the case of a cookie's name, and people write variables in lower case:
-    `$cookie_jsessionid` is for `JSESSIONID`.
+    `$cookie_jsessionid` is for `JSESSIONID`. So a lower-case name that is not well known gets a key
+    for each case.
     """
-    kind, _, name = variable.partition("_")
-    if kind not in _SOURCES or not name:
+    prefix, _, name = variable.partition("_")
+    if prefix not in _SOURCES or not name:
         return _BUILT_IN.get(variable, [UNKNOWN])
-    names = [name.replace("_", "-") if kind == "http" else name]
-    if kind == "cookie" and name == name.lower() and name not in _IN_SMALL_LETTERS:
+    names = [name.replace("_", "-") if prefix == "http" else name]
+    if prefix == "cookie" and name == name.lower() and name not in _IN_SMALL_LETTERS:
         names = [name.upper()] if name in _IN_CAPITALS else [name, name.upper()]
-    return [ForeignKey(_SOURCES[kind], each) for each in names]
+    return [ForeignKey(_SOURCES[prefix], spelling) for spelling in names]
 
 
 class RequestVariables:
-    """The variables of a request on its way through the blocks of a file."""
+    """Traces the variables of a request through nginx's blocks, back to parts of the request."""
 
     def __init__(self, maps: Mapping[str, Directive]) -> None:
         """Begin with the built-in variables; `maps` has the `map` block for each variable name."""
@@ -80,7 +89,7 @@ class RequestVariables:
         self._values: dict[str, Keys] = {}
 
     def keys_of(self, text: str) -> Keys:
-        """Return the keys for a text with variables."""
+        """Return the parts of a request from which a text with variables gets its value."""
         if _CUT_NAME.search(text):
             return [UNKNOWN]
         text = _WITH_QUERY.sub("$request_uri", text)
@@ -88,23 +97,27 @@ class RequestVariables:
         return joined(parts, has_text=bool(_VARIABLE.sub("", text)))
 
     def enter(self, block: Directive) -> None:
-        """Set the variables that a `server` or a `location` sets."""
+        """Follow the directives of a `server`, `location` or `if` block that set variables."""
         if block.name == "location":
             self._match(self._value("uri"), "".join(block.words))
-        for each in block.block or ():
-            if each.name == "server_name":
-                for name in each.words:
+        for directive in block.block or ():
+            if directive.name == "server_name":
+                for name in directive.words:
                     self._match([HOST], name)
-            elif each.name == "set":
-                self._values[each.value[1:]] = self.keys_of("".join(each.words[1:]))
-            elif each.name == "if":
-                self._enter_if(each)
-            elif each.name.startswith("set_") and each.value.startswith("$"):  # Of other modules.
-                self._values[each.value[1:]] = [UNKNOWN]
-            elif each.name == "rewrite" and {"permanent", "redirect"}.isdisjoint(each.words):
-                self._rewrite(each.value, "".join(each.words[1:2]))
+            elif directive.name == "set":
+                self._values[directive.value[1:]] = self.keys_of("".join(directive.words[1:]))
+            elif directive.name == "if":
+                self._enter_if(directive)
+            elif directive.name.startswith("set_") and directive.value.startswith("$"):
+                # A module computes the value, as with `set_by_lua`.
+                self._values[directive.value[1:]] = [UNKNOWN]
+            elif directive.name == "rewrite" and {"permanent", "redirect"}.isdisjoint(
+                directive.words
+            ):
+                self._rewrite(directive.value, "".join(directive.words[1:2]))
 
     def _rewrite(self, pattern: str, target: str) -> None:
+        """Follow an internal `rewrite`, which sets regex groups, query parameters and the path."""
         path = self._value("uri")
         self._match(path, f"~{pattern}")
         for name, text in re.findall(r"[?&](\w+)=([^&]*)", target):
@@ -112,21 +125,29 @@ class RequestVariables:
         self._values["uri"] = [replace(key, is_altered=True) for key in path]
 
     def _enter_if(self, block: Directive) -> None:
-        if_found = None
+        """Follow the `set`s in an `if`; each variable then has its new keys or its old ones."""
+        # True if the `if` tests that a value is present, False if that it is missing, else None.
+        tests_presence = None
         if test := _TEST.fullmatch(" ".join(block.words)):
             variable, operator, value = test.groups("")
             self._match(self.keys_of(variable), operator + value)
             if not value or (operator.startswith("~") and "(" in value):
-                if_found = operator != "="
-        for each in block.all("set"):
-            name = each.value[1:]
-            new = self.keys_of("".join(each.words[1:]))
-            self._values[name] = overridden(self._values.get(name, ()), new, if_found=if_found)
+                tests_presence = operator != "="
+        for assignment in block.all("set"):
+            name = assignment.value[1:]
+            new_keys = self.keys_of("".join(assignment.words[1:]))
+            self._values[name] = overridden(
+                self._values.get(name, ()), new_keys, if_found=tests_presence
+            )
 
     def _match(self, subject: Keys, test: str) -> None:
-        """Set the variables for the groups in `test`, if it is an expression such as `~^/(.*)`."""
+        """Set `$1` to `$9` and the named groups, if `test` is a regex such as `~^/(.*)`.
+
+        `subject` has the keys of the text to which the regex is applied.
+        """
         if test.startswith("~"):
-            pattern = "(?i)" * test.startswith("~*") + test.lstrip("~*")
+            flags = "(?i)" if test.startswith("~*") else ""
+            pattern = flags + test.lstrip("~*")
             for group in (*"123456789"[: test.count("(")], *_NAMED_GROUP.findall(pattern)):
                 self._values[group] = [key.captured(pattern, group) for key in subject]
 
@@ -137,45 +158,59 @@ class RequestVariables:
         return self._values[name] if name in self._values else _built_in(name)
 
     def _mapped(self, block: Directive) -> Iterator[ForeignKey]:
-        """Yield the keys of a `map`; that for an empty source comes last."""
+        """Yield the keys from which the result of a `map` may come.
+
+        The line for an empty source (`""`) comes last, and `default` just before it.
+        """
         source = self.keys_of(block.value)
-        lines = [each for each in block.block or () if each.words]
-        for line in sorted(lines, key=lambda each: (not each.name, each.name == "default")):
+        lines = [entry for entry in block.block or () if entry.words]
+        for line in sorted(lines, key=lambda entry: (not entry.name, entry.name == "default")):
             if "$" in line.value:
                 self._match(source, line.name)
                 keys = self.keys_of(line.value)
-                is_plain = line.name in ("", "default") or "(" in line.name or keys == source
-                yield from (key if is_plain else key.noting(IN_ORDER) for key in keys)
-            elif line.value and line.name not in ("", "default"):  # It may unite several values.
+                # A sticky rule cannot test this line's condition. That needs a note, unless the
+                # line is a fallback, extracts a group, or only passes its source on.
+                needs_no_note = line.name in ("", "default") or "(" in line.name or keys == source
+                yield from (key if needs_no_note else key.noting(IN_ORDER) for key in keys)
+            elif line.value and line.name not in ("", "default"):
+                # A constant result may unite several values of the source, which a rule cannot.
                 yield from (key.noting(WHOLE_VALUE) for key in source)
 
 
 class UpstreamKeys:
-    """The keys of the upstreams in an `http` or `stream` block."""
+    """Finds the sources of the hash keys of the upstreams in an `http` or `stream` block."""
 
     def __init__(self, block: Directive) -> None:
         """Keep the block, which is only searched if an upstream has a key."""
         self._block = block
-        self._maps = {"".join(each.words[1:2])[1:]: each for each in block.all("map")}
+        self._maps = {
+            "".join(map_block.words[1:2])[1:]: map_block for map_block in block.all("map")
+        }
 
     def keys_of(self, upstream: str, text: str) -> Keys:
         """Return the keys for `text` in all blocks that pass requests to `upstream`."""
-        found: list[ForeignKey] = []
+        keys: list[ForeignKey] = []
+        # Without a block that names the upstream, try those that name theirs by a variable, and
+        # else use only maps and built-in variables.
         for blocks in self._ways.get(upstream) or self._ways.get("$") or [()]:
             variables = RequestVariables(self._maps)
             for block in blocks:
                 variables.enter(block)
-            found += (replace(key, is_altered=False) for key in variables.keys_of(text))
-        return either(found)
+            keys += (replace(key, is_altered=False) for key in variables.keys_of(text))
+        return either(keys)
 
     @cached_property
     def _ways(self) -> Mapping[str, list[tuple[Directive, ...]]]:
-        """The block chains (server, location, …) to each upstream; `$` if a variable names it."""
-        found: dict[str, list[tuple[Directive, ...]]] = {}
-        ways: list[tuple[Directive, ...]] = [(each,) for each in self._block.all("server")]
-        for way in ways:
-            ways.extend((*way, each) for each in way[-1].all("location", "if"))
-            for passed in way[-1].all("proxy_pass", "grpc_pass"):
-                name = re.split(r"[/$]", passed.value.rpartition("://")[2])[0]
-                found.setdefault(name or "$", []).append(way)
-        return found
+        """For each upstream, the chains of blocks (server, location, …) that pass requests to it.
+
+        The chains in which a variable names the upstream are under `$`.
+        """
+        by_upstream: dict[str, list[tuple[Directive, ...]]] = {}
+        chains: list[tuple[Directive, ...]] = [(block,) for block in self._block.all("server")]
+        # The loop appends the chains to nested blocks, and so visits them too.
+        for chain in chains:
+            chains.extend((*chain, block) for block in chain[-1].all("location", "if"))
+            for pass_directive in chain[-1].all("proxy_pass", "grpc_pass"):
+                name = re.split(r"[/$]", pass_directive.value.rpartition("://")[2])[0]
+                by_upstream.setdefault(name or "$", []).append(chain)
+        return by_upstream

@@ -1,11 +1,12 @@
 """Converts the logins of nginx: `auth_basic` with a file, and `auth_request` with a service.
 
-They become a route's `users_file` and `auth`. If a login cannot be converted, `HttpBlock.lose` has
-its location *closed*: all clients are refused there (see `closing`).
+They become a route's `users_file` and `auth`. If a login cannot be converted, `HttpBlock.lose`
+records it as a lost access rule, and all clients are refused at its location (see `closing`).
 
 `ServerAccess.gates` is the entry point. It combines logins with `allow`, `deny`, `satisfy` and
-`limit_except` into *gates*: pairs of a condition and route options. `deny 10.0.0.1;` next to
-`auth_basic` gives `[(from 10.0.0.1, refuse with 403), (ALWAYS, users_file)]`.
+`limit_except` into access branches, which are pairs of a condition and route options.
+`deny 10.0.0.1;` next to `auth_basic` gives `[(from 10.0.0.1, refuse with 403), (ALWAYS,
+users_file)]`.
 """
 
 import re
@@ -38,7 +39,9 @@ LOGINS: Final = ("auth_basic", "auth_request")
 """The directives that this module converts, or notes if it cannot."""
 
 Gates = Sequence[tuple[Condition, Options]]
-"""Conditions, each with a refusal, a login, or `{}` for free access; the first match applies."""
+"""Pairs of a condition and route options, of which the first match applies. The options are a
+refusal, a login, or `{}` for free access.
+"""
 
 _ALL_LOG_IN: Final = (
     "everybody has to log in now: write a route with `from` for clients that did not have to"
@@ -49,7 +52,9 @@ _SUBREQUEST_DIFFERS: Final = (
 )
 _SUBREQUEST_DIRECTIVES: Final = ("proxy_method", "proxy_pass_request_headers", "proxy_set_body")
 _SHAREABLE: Final = ("$host", "$http_host", "$remote_addr")
-"""Values that backends may get as well. A login service gets only the headers of its listener."""
+"""Header values that are harmless if backends get them as well. meshlb can give a login service
+extra headers only by setting them for the whole listener.
+"""
 
 _is_sent_by_default = re.compile(
     r"(?:connection|content-(?:length|type)|expect|transfer-encoding|upgrade) .*|host \$proxy_host"
@@ -58,6 +63,7 @@ _is_sent_by_default = re.compile(
     r"|x-original-url \{scheme\}://\{host\}\{target\}"
     r"|x-(?:forwarded-for|real-ip) \$(?:remote_addr|proxy_add_x_forwarded_for)"
 ).fullmatch
+"""Matches `name value` of a subrequest's header for which meshlb needs no option."""
 _decides_nothing = re.compile(
     r"accept-encoding|early-data|proxy|x-(?:auth-request-redirect|nginx-proxy|request-id|scheme)"
     r"|x-forwarded-(?:port|proto|protocol|scheme|server|ssl)"
@@ -79,6 +85,7 @@ _SIGN_IN: Final = (
 )
 
 _TARGET: Final = re.compile(r"(https?)://([^/$]+)(/[^$]*)?")
+"""Matches the URL of a `proxy_pass`; the groups are the scheme, the host and the path, if any."""
 _IN_BRACES: Final = re.compile(r"\$\{(\w+)\}(?!\w)")
 _SCHEME: Final = r"\$(?:pass_access_)?scheme\b"
 _HOST: Final = r"\$(?:(?:best_http_|http_)?host|server_name)\b"
@@ -101,9 +108,12 @@ After `=`, the URL-encoded placeholders are used, so that the client's query sta
 
 @dataclass(frozen=True, slots=True)
 class ServerAccess:
-    """Converts nginx's access phase for the locations of one server at one `listener`.
+    """Converts nginx's access phase for the locations of one server at one listener.
 
-    `find` returns the location for a path, and `named` has the locations with a name.
+    Attributes:
+        listener: the options of that listener.
+        find: returns the server's location for a path.
+        named: the locations with a name such as `@login`.
     """
 
     http: HttpBlock
@@ -113,67 +123,87 @@ class ServerAccess:
     variables: Variables
 
     def gates(self, scopes: Sequence[Scope]) -> Gates:
-        """Return what clients have to pass in all of `scopes`, one after the other."""
-        found: Gates = [(ALWAYS, {})]
+        """Return the access branches for clients that have to pass all of `scopes` in turn."""
+        branches: Gates = [(ALWAYS, {})]
         for scope in scopes:
-            own = self._by_method(scope)
-            both = []
-            for where, first in found if own != found else ():
-                for inner_where, second in [(ALWAYS, first)] if "refuse" in first else own:
-                    if first and second and first != second and "refuse" not in second:
-                        self.http.lose(scope.blocks[0], _ONE_LOGIN)
-                    both.append((all_of([where, inner_where]), second or first))
-            found = both or found
-        return [each for each in found if each[0]]
+            scope_branches = self._by_method(scope)
+            combined = []
+            if scope_branches != branches:  # Passing the same rules twice changes nothing.
+                for where, earlier in branches:
+                    # A client that is already refused does not get as far as this scope's rules.
+                    next_branches = [(ALWAYS, earlier)] if "refuse" in earlier else scope_branches
+                    for later_where, later in next_branches:
+                        if earlier and later and earlier != later and "refuse" not in later:
+                            self.http.lose(scope.blocks[0], _ONE_LOGIN)
+                        combined.append((all_of([where, later_where]), later or earlier))
+            branches = combined or branches
+        # Drop the branches that no request can match.
+        return [branch for branch in branches if branch[0]]
 
     def _by_method(self, scope: Scope) -> Gates:
-        """Return the gates of one scope, with those of its `limit_except` blocks in front."""
-        found = self._by_address(scope)
-        for limit in scope.own("limit_except"):
-            known = len(self.http.losses)
-            inner = self._by_address(scope.within(limit))
-            others = negated(free_methods(limit))
-            for each in limit.all(*limit.names - {"allow", "deny", *LOGINS}):
-                if loss := loss_of(each):
-                    self.http.losses.append(loss)
-                elif each.name != "auth_basic_user_file":
-                    self.http.lose(each, REFUSED)
+        """Return the access branches of one scope, with those of its `limit_except`s in front."""
+        branches = self._by_address(scope)
+        for limit_except in scope.own("limit_except"):
+            first_new = len(self.http.losses)
+            limit_branches = self._by_address(scope.within(limit_except))
+            restricted_methods = negated(free_methods(limit_except))
+            for directive in limit_except.all(*limit_except.names - {"allow", "deny", *LOGINS}):
+                if lost_rule := loss_of(directive):
+                    self.http.losses.append(lost_rule)
+                elif directive.name != "auth_basic_user_file":
+                    self.http.lose(directive, REFUSED)
+
             # The rules lost within this block concern only the methods that it restricts.
-            self.http.losses[known:] = [e._replace(where=others) for e in self.http.losses[known:]]
-            inner = inner[:-1] if inner[-1:] == found else inner
-            found = [*((all_of([others, where]), each) for where, each in inner), *found]
-        return found
+            self.http.losses[first_new:] = [
+                rule._replace(where=restricted_methods) for rule in self.http.losses[first_new:]
+            ]
+            # The block's last branch may only repeat the outer one.
+            if limit_branches[-1:] == branches:
+                limit_branches = limit_branches[:-1]
+            branches = [
+                *(
+                    (all_of([restricted_methods, where]), options)
+                    for where, options in limit_branches
+                ),
+                *branches,
+            ]
+        return branches
 
     def _by_address(self, scope: Scope) -> Gates:
-        """Return the gates for `allow`, `deny` and the login of one scope."""
+        """Return the access branches for `allow`, `deny` and the login of one scope."""
         rules = scope.group("allow", "deny")
         login = self._login(scope)
         skips_login = is_either(scope) and bool(login)
         # With `satisfy any`, allowed addresses skip the login, and all others may still log in.
-        found = allowed(rules) if skips_login else refused(rules)
-        if found == ALWAYS:
+        clients = allowed(rules) if skips_login else refused(rules)
+        if clients == ALWAYS:
             return [(ALWAYS, {} if skips_login else refusal(403))]
-        if found and counts_alike(scope, self.listener):
-            return [(found, {} if skips_login else refusal(403)), (ALWAYS, login)]
-        if found != NEVER and skips_login:
+        if clients and counts_alike(scope, self.listener):
+            return [(clients, {} if skips_login else refusal(403)), (ALWAYS, login)]
+
+        # Unless the rules match nobody, routes cannot express them, or would test another address.
+        if clients != NEVER and skips_login:
             self.http.notes.about(scope.peek("satisfy")[-1], _ALL_LOG_IN)
-        elif found != NEVER:
-            for each in [each for each in rules if each.name == "deny"][-1:]:
-                self.http.lose(each, OTHER_ADDRESS if found else REFUSED)
+        elif clients != NEVER:
+            deny_rules = [rule for rule in rules if rule.name == "deny"]
+            for last_deny in deny_rules[-1:]:
+                self.http.lose(last_deny, OTHER_ADDRESS if clients else REFUSED)
         return [(ALWAYS, login)]
 
     def _login(self, scope: Scope) -> Options:
+        """Return the route options for the login in force in `scope`; empty if there is none."""
         options: Options = {}
-        for each in filter(None, map(scope.last, LOGINS)):
-            if each.words in ((), ("off",)):
+        for directive in filter(None, map(scope.last, LOGINS)):
+            if directive.words in ((), ("off",)):
                 continue
+            # A route has only one login. Leaving out a second one is safe if either was enough.
             if options and is_either(scope):
-                self.http.notes.about(each, _ONE_LOGIN)
+                self.http.notes.about(directive, _ONE_LOGIN)
             elif options:
-                self.http.lose(each, _ONE_LOGIN)
-            elif each.name == "auth_basic":
-                options = _read_users(scope, each, self.http)
-            elif options := _read_service(scope, each, self):
+                self.http.lose(directive, _ONE_LOGIN)
+            elif directive.name == "auth_basic":
+                options = _read_users(scope, directive, self.http)
+            elif options := _read_service(scope, directive, self):
                 _read_sign_in(scope, options["auth"], self.http.notes, self.named)
         return options
 
@@ -186,18 +216,18 @@ def _read_users(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
         http.lose(directive, _NO_FILE)
         return {}
     if http.is_snippet:  # The author of an Ingress must not make the node open a file.
-        instead = "refuses everybody, because a snippet cannot name a file; use `auth-secret`"
-        http.notes.about(directive, instead)
+        advice = "refuses everybody, because a snippet cannot name a file; use `auth-secret`"
+        http.notes.about(directive, advice)
         return refusal(403)
     path = http.directory / file
     try:
         read_users(path)
     except ValueError as error:
-        instead = (
+        advice = (
             f"refuses everybody, because its file cannot be read: {error}. Put it there, and "
             "import again"
         )
-        http.notes.about(directive, CLOSED + instead)
+        http.notes.about(directive, CLOSED + advice)
         return refusal(403)
     # nginx passes the password on to the application.
     options: Options = {"users_file": str(path), "pass_password": True}
@@ -207,38 +237,47 @@ def _read_users(scope: Scope, directive: Directive, http: HttpBlock) -> Options:
 
 
 def _read_service(scope: Scope, directive: Directive, server: ServerAccess) -> Options:
-    """Return the options for the service to which an `auth_request` leads."""
+    """Return the `auth` option for the service to which an `auth_request` leads.
+
+    If it cannot be converted, the result is empty, and a lost access rule is recorded.
+    """
     http = server.http
     location = server.find(directive.value)
     proxy_pass = None if location is None else location.blocks[0].last("proxy_pass")
-    match = _TARGET.fullmatch(
+    url = _TARGET.fullmatch(
         _expand(proxy_pass.value, location, server) if location and proxy_pass else ""
     )
-    if location is None or proxy_pass is None or match is None or "$" in directive.text:
+    if location is None or proxy_pass is None or url is None or "$" in directive.text:
         http.lose(directive, _NO_SERVICE)
         return {}
-    tls = http.tls_for(location, "proxy_", match[2]) if match[1] == "https" else None
-    pool = http.pool_for(proxy_pass.place, match[2], tls, http2=False)
+
+    tls = http.tls_for(location, "proxy_", url[2]) if url[1] == "https" else None
+    pool = http.pool_for(proxy_pass.place, url[2], tls, http2=False)
+    # Work out the path that the service gets. `url[3]` is the path in `proxy_pass`, if any.
     path = directive.words[0]
-    if "$" in proxy_pass.value:  # A path next to a variable replaces all of the old one.
-        path = match[3] or path
-    elif match[3] is not None:
-        path = match[3] + path.removeprefix("".join(location.blocks[0].words[-1:]))
+    if "$" in proxy_pass.value:  # With a variable, that path replaces all of the requested one.
+        path = url[3] or path
+    elif url[3] is not None:  # Without one, it replaces only the location's prefix.
+        path = url[3] + path.removeprefix("".join(location.blocks[0].words[-1:]))
     if pool is None or not fits("listener.*.routes.*.auth.path", path):
         http.lose(directive, _NO_SERVICE)
         return {}
+
     block = location.blocks[0]
     if _is_diverted(block, directive.words[0], path):
         http.lose(directive, _REWRITTEN)
-    for each in (each for each in block.all("if") if each.last("return")):
-        http.notes.about(each, "the login service is asked about these requests too")
+    for if_block in block.all("if"):
+        if if_block.last("return"):
+            http.notes.about(if_block, "the login service is asked about these requests too")
+
     auth: Options = {"pool": pool.name, "path": path}
+    # Unless a directive sets another `Host`, nginx sends the host from `proxy_pass`.
     headers = (
-        each for each in location.peek("proxy_set_header") if "$proxy_host" not in each.words
+        header for header in location.peek("proxy_set_header") if "$proxy_host" not in header.words
     )
-    has_host = any(each.value.lower() == "host" for each in headers)
-    if not has_host and fits("listener.*.routes.*.auth.host", match[2]):
-        auth["host"] = match[2]
+    has_host = any(header.value.lower() == "host" for header in headers)
+    if not has_host and fits("listener.*.routes.*.auth.host", url[2]):
+        auth["host"] = url[2]
     _read_subrequest(location, auth, http, server.listener)
     fields = [field for _, field in granted(scope)]
     if fields:
@@ -251,114 +290,153 @@ def _expand(text: str, location: Scope, server: ServerAccess) -> str:
     if "$" not in text:
         return text
     variables = server.variables.branch(())
-    for name in ("args", "request_method", "uri"):  # A subrequest has its own.
+    for name in ("args", "request_method", "uri"):  # A subrequest has its own values for these.
         variables.assign(name, "$unknown", IfCondition(ALWAYS, ALWAYS))
+    # Follow the `set`s of the server and of the location. One in an `if` gives an unknown value.
     for block in (location.blocks[-2], location.blocks[0]):
-        for each in block.all("if", "set"):
-            for line in each.all("set") if each.name == "if" else [each]:
-                value = "".join(line.words[1:]) if line is each else "$unknown"
-                variables.assign(line.value, value, IfCondition(ALWAYS, ALWAYS))
-    (_, value), *others = variables.values_of(text, strictly=True)
-    return "" if others else value
+        for directive in block.all("if", "set"):
+            assignments = directive.all("set") if directive.name == "if" else [directive]
+            for assignment in assignments:
+                value = "".join(assignment.words[1:]) if assignment is directive else "$unknown"
+                variables.assign(assignment.value, value, IfCondition(ALWAYS, ALWAYS))
+    (_, value), *further_values = variables.values_of(text, strictly=True)
+    return "" if further_values else value
 
 
 def _set_for_listener(header: Directive, listener: Options) -> bool:
-    """Set a header for the whole listener; return False if backends may rely on its value."""
-    own: Options = {}
-    if not header.value.lower().startswith("x-") or edit_by_nginx(own, header) or not own:
+    """Set a subrequest's header for the whole listener; return whether that was possible.
+
+    This fails if the header cannot be converted, or if backends may rely on another value: its name
+    does not begin with `X-`, or the listener already sets it differently.
+    """
+    converted: Options = {}
+    # `edit_by_nginx` fills `converted`, and returns advice if it cannot convert the header exactly.
+    if (
+        not header.value.lower().startswith("x-")
+        or edit_by_nginx(converted, header)
+        or not converted
+    ):
         return False
-    ((name, value),) = own["headers"]["set_request"].items()
+    ((name, value),) = converted["headers"]["set_request"].items()
+
     headers = listener.get("headers", {}).get("set_request", {})
-    if any(each.lower() == name.lower() and headers[each] != value for each in headers):
+    if any(existing.lower() == name.lower() and headers[existing] != value for existing in headers):
         return False
     if name.lower() not in map(str.lower, headers):
-        merge(listener, own["headers"])
+        merge(listener, converted["headers"])
     return True
 
 
 def _read_subrequest(location: Scope, auth: Options, http: HttpBlock, listener: Options) -> None:
-    """Convert what `location` changes in the request to the service."""
-    for each in location.group("proxy_set_header"):
-        name = each.value.lower()
-        value = "".join(each.words[1:])
-        is_passed = value.lower() == f"$http_{name}".replace("-", "_")
+    """Convert what `location` changes in the request to the login service, into `auth`.
+
+    A change that cannot be converted, and that may affect the service's decision, is recorded as a
+    lost access rule.
+    """
+    for directive in location.group("proxy_set_header"):
+        name = directive.value.lower()
+        value = "".join(directive.words[1:])
+        repeats_client_header = value.lower() == f"$http_{name}".replace("-", "_")
         if name == "host" and fits("listener.*.routes.*.auth.host", value):
             auth["host"] = value
-        elif is_passed or _is_sent_by_default(f"{name} {with_placeholders(value)}"):
+        elif repeats_client_header or _is_sent_by_default(f"{name} {with_placeholders(value)}"):
             continue
         elif _decides_nothing(name):
-            http.notes.about(each, "the login service does not get this header")
-        elif value in _SHAREABLE and not http.is_snippet and _set_for_listener(each, listener):
-            http.notes.about(each, "all backends of the listener get this header too")
+            http.notes.about(directive, "the login service does not get this header")
+        elif value in _SHAREABLE and not http.is_snippet and _set_for_listener(directive, listener):
+            http.notes.about(directive, "all backends of the listener get this header too")
         else:  # The value may be a password, which no note should show.
-            http.lose(replace(each, words=each.words[:1]), _SUBREQUEST_DIFFERS)
-    for each in filter(None, map(location.last, _SUBREQUEST_DIRECTIVES)):
-        if each.name == "proxy_method" and fits("listener.*.routes.*.auth.method", each.value):
-            auth["method"] = each.value
-        elif each.value not in ("on", ""):
-            http.lose(each, _SUBREQUEST_DIFFERS)
-    # nginx skips the access phase of a subrequest, and `_is_diverted` has seen the rest.
+            http.lose(replace(directive, words=directive.words[:1]), _SUBREQUEST_DIFFERS)
+
+    for directive in filter(None, map(location.last, _SUBREQUEST_DIRECTIVES)):
+        if directive.name == "proxy_method" and fits(
+            "listener.*.routes.*.auth.method", directive.value
+        ):
+            auth["method"] = directive.value
+        elif directive.value not in ("on", ""):
+            http.lose(directive, _SUBREQUEST_DIFFERS)
+
+    # nginx skips the access phase of a subrequest, and `_is_diverted` has checked its script.
     skipped = {"allow", "deny", "break", "if", "internal", "return", "rewrite", *LOGINS}
     http.losses += filter(
         None, map(loss_of, location.blocks[0].all(*location.blocks[0].names - skipped))
     )
+    # These change the headers or the query. The note shows only the name, not the value.
     for block in (location.blocks[0], *location.blocks[0].all("if")):
-        for each in block.all("more_clear_input_headers", "more_set_input_headers", "set"):
-            if each.name != "set" or each.value == "$args":
-                http.lose(replace(each, words=(each.value.partition(":")[0],)), _SUBREQUEST_DIFFERS)
+        for directive in block.all("more_clear_input_headers", "more_set_input_headers", "set"):
+            if directive.name != "set" or directive.value == "$args":
+                http.lose(
+                    replace(directive, words=(directive.value.partition(":")[0],)),
+                    _SUBREQUEST_DIFFERS,
+                )
 
 
-def _is_diverted(location: Directive, asked: str, sent: str) -> bool:
-    """Return whether `location` may do anything but pass the path `asked` on as `sent`."""
-    for each in location.all("if"):
+def _is_diverted(location: Directive, asked: str, sent_path: str) -> bool:
+    """Return whether `location` may do anything but pass the path `asked` on as `sent_path`.
+
+    A `return` with a 2xx status inside an `if` does not count, because leaving it out lets no more
+    clients in.
+    """
+    for if_block in location.all("if"):
         if (
-            refuses(each)
-            or each.last("proxy_pass")
-            or any(line.value[:1] != "2" for line in each.all("return"))
-            or (any(each.all("rewrite")) and _is_diverted(each, asked, sent))
+            refuses(if_block)
+            or if_block.last("proxy_pass")
+            or any(response.value[:1] != "2" for response in if_block.all("return"))
+            or (any(if_block.all("rewrite")) and _is_diverted(if_block, asked, sent_path))
         ):
             return True
+
     # nginx neither decodes the path of an `auth_request` nor splits off its query.
     path = asked.replace("%", "%25")
-    for each in location.all("rewrite", "return"):
-        if each.name == "return" or len(each.words) < 2:
+    for directive in location.all("rewrite", "return"):
+        if directive.name == "return" or len(directive.words) < 2:
             return True
         try:
-            groups = expression_of(each.words[0]).groups_in(path.encode())
+            groups = expression_of(directive.words[0]).groups_in(path.encode())
         except ExpressionError:
             return True
         if groups is not None:
-            target = each.words[1]
+            target = directive.words[1]
             for number, group in enumerate(groups[:9], 1):
                 target = target.replace(f"${number}", group.decode(errors="replace"))
             # After `break`, nginx sends the new path, whichever one `proxy_pass` names.
-            return each.words[2:] != ("break",) or target.removesuffix("?") != sent
+            return directive.words[2:] != ("break",) or target.removesuffix("?") != sent_path
     return False
 
 
 def granted(scope: Scope) -> Iterator[tuple[Directive, str]]:
-    """Yield (directive, `auth.fields` entry) for each header copied from the login service."""
-    sent = {
-        each.words[0]: match[1].replace("_", "-").title()
-        for each in scope.group("auth_request_set")
-        if len(each.words) == 2
-        and (match := re.fullmatch(r"\$upstream_http_(\w+)", each.words[1])) is not None
+    """Yield (directive, `auth.fields` entry) for each header copied from the login service.
+
+    nginx does that in two steps: `auth_request_set $user $upstream_http_x_user;` saves a header of
+    the service's response, and `proxy_set_header X-User $user;` passes it to the backend.
+    """
+    header_by_variable = {
+        directive.words[0]: match[1].replace("_", "-").title()
+        for directive in scope.group("auth_request_set")
+        if len(directive.words) == 2
+        and (match := re.fullmatch(r"\$upstream_http_(\w+)", directive.words[1])) is not None
     }
-    for each in scope.peek("proxy_set_header"):
-        if len(each.words) == 2 and (its := sent.get(each.words[1])) is not None:
-            name = each.words[0]
-            field = name if name.lower() == its.lower() else f"{name}={its}"
+    for directive in scope.peek("proxy_set_header"):
+        if (
+            len(directive.words) == 2
+            and (service_header := header_by_variable.get(directive.words[1])) is not None
+        ):
+            name = directive.words[0]
+            field = name if name.lower() == service_header.lower() else f"{name}={service_header}"
             if fits("listener.*.routes.*.auth.fields", field):
-                yield each, field
+                yield directive, field
 
 
 def passes_cookie(scope: Scope, directive: Directive) -> bool:
-    """Return whether an `add_header` passes on the service's cookie, which clients get anyway."""
-    sent = [each.words for each in scope.group("auth_request_set")]
+    """Return whether `directive` is an `add_header` that passes on the login service's cookie.
+
+    meshlb does that anyway.
+    """
+    assignments = [assignment.words for assignment in scope.group("auth_request_set")]
     return (
         directive.name == "add_header"
         and directive.words[0].lower() == "set-cookie"
-        and (directive.words[1], "$upstream_http_set_cookie") in sent
+        and (directive.words[1], "$upstream_http_set_cookie") in assignments
     )
 
 
@@ -371,15 +449,20 @@ def leads_to_sign_in(scope: Scope, directive: Directive) -> bool:
     )
 
 
-def _read_sign_in(scope: Scope, auth: Options, notes: Notes, named: Mapping[str, Scope]) -> None:
-    """Read where clients without a login are redirected."""
-    page = next((each for each in scope.peek("error_page") if each.words[:1] == ("401",)), None)
+def _read_sign_in(
+    scope: Scope, auth: Options, notes: Notes, named_locations: Mapping[str, Scope]
+) -> None:
+    """Set `sign_in` of `auth` to where `error_page 401` redirects clients without a login."""
+    page = next(
+        (directive for directive in scope.peek("error_page") if directive.words[:1] == ("401",)),
+        None,
+    )
     if page is None:
         return
     target = page.words[-1]
-    if (location := named.get(target)) is not None:
-        answer = location.blocks[0].last("return")
-        target = "" if answer is None else answer.words[-1]
+    if (location := named_locations.get(target)) is not None:
+        return_directive = location.blocks[0].last("return")
+        target = "" if return_directive is None else return_directive.words[-1]
     elif target.startswith("/") and "$" not in target:
         target += ("&" if "?" in target else "?") + "rd={path}"
     if sign_in := sign_in_of(target):
@@ -388,19 +471,20 @@ def _read_sign_in(scope: Scope, auth: Options, notes: Notes, named: Mapping[str,
         notes.about(page, _SIGN_IN)
 
 
-def with_placeholders(address: str) -> str:
-    """Return the address of a login with placeholders for those variables that have one."""
-    address = _IN_BRACES.sub(r"$\1", address)
+def with_placeholders(url: str) -> str:
+    """Replace nginx's variables in a login URL with meshlb's placeholders, where these exist."""
+    url = _IN_BRACES.sub(r"$\1", url)
     for variable, placeholder in _PLACEHOLDERS.items():
-        address = re.sub(variable, placeholder, address)
-    return address
+        url = re.sub(variable, placeholder, url)
+    return url
 
 
-def sign_in_of(address: str) -> str:
+def sign_in_of(url: str) -> str:
     """Convert a URL with nginx variables to `sign_in`; empty if that is impossible."""
-    address = with_placeholders(address)
-    if "://" in address.partition("?")[0] and address.partition("?")[0].count("/") == 2:
-        address = address.replace("?", "/?", 1) if "?" in address else f"{address}/"
-    address = _OWN_ORIGIN.sub("", address)
-    is_good = fits("listener.*.routes.*.auth.sign_in", address)
-    return address if is_good and "$" not in address else ""
+    url = with_placeholders(url)
+    has_no_path = "://" in url.partition("?")[0] and url.partition("?")[0].count("/") == 2
+    if has_no_path:
+        url = url.replace("?", "/?", 1) if "?" in url else f"{url}/"
+    url = _OWN_ORIGIN.sub("", url)  # A URL on the same site becomes a path.
+    is_valid = fits("listener.*.routes.*.auth.sign_in", url)
+    return url if is_valid and "$" not in url else ""

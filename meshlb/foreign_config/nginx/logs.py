@@ -1,6 +1,7 @@
-"""Converts nginx's access log, and the switches of its modules for OpenTelemetry.
+"""Converts nginx's access log, and its OpenTelemetry tracing.
 
-nginx sets them for each location, and meshlb for a listener; only `trace` is an option of routes.
+nginx configures both for each location, and meshlb for a whole listener. Only `trace`, which turns
+tracing on or off, is an option of routes. Differences between locations become notes for the user.
 """
 
 import re
@@ -29,12 +30,13 @@ _BY_HTTP: Final = (
 _ALL_SAMPLED: Final = "all requests get a span: set `sample` in `tracing`"
 
 _is_simple = re.compile(r"\^?(?:(?:[0-9.]|\\d|\[\^?[0-9-]+\])(?:\{[0-9]\})?){1,3}\$?").fullmatch
-"""Whether an expression for a status is so simple that it is safe to try."""
+"""Matches a regex for a status that is so simple that it is safe to run during the import."""
 
 
 def read_log(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes) -> None:
     """Give `listener` the first access log of its `servers`, and add notes on all others."""
-    scopes = [each for server in servers for each in (server, *all_within(server))]
+    scopes = [scope for server in servers for scope in (server, *all_within(server))]
+    # Many blocks may inherit the same directive; take each one once.
     logs = {id(log): log for scope in scopes for log in scope.group("access_log")}.values()
     chosen = next((log for log in logs if log.value not in ("off", "/dev/null", "")), None)
     if chosen is None:
@@ -42,26 +44,35 @@ def read_log(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes) ->
     for other in logs:
         if other.words != chosen.words:
             notes.about(other, _ONE_LOG + HARMLESS)
-    place, *rest = chosen.words
-    is_syslog = place.startswith("syslog:") and fits("listener.*.access_log", place)
-    listener.options["access_log"] = place if is_syslog else _STREAMS.get(place, "stdout")
-    if not is_syslog and place not in _STREAMS:
+
+    destination, *parameters = chosen.words
+    is_syslog = destination.startswith("syslog:") and fits("listener.*.access_log", destination)
+    listener.options["access_log"] = (
+        destination if is_syslog else _STREAMS.get(destination, "stdout")
+    )
+    if not is_syslog and destination not in _STREAMS:
         notes.about(chosen, _OWN_FILE + HARMLESS)
-    if not rest or rest[0] == "combined":
+
+    if not parameters or parameters[0] == "combined":  # The first parameter is the format.
         listener.options["access_log_format"] = "combined"
     else:
         notes.about(chosen, LOG_FORMAT + HARMLESS)
-    for condition in (each.removeprefix("if=") for each in rest if each.startswith("if=")):
-        if status := _first_logged(servers[0].blocks[-1], condition):
-            listener.options["access_log_only"] = {"status_from": status}
+    for condition in (
+        parameter.removeprefix("if=") for parameter in parameters if parameter.startswith("if=")
+    ):
+        if lowest_status := _first_logged(servers[0].blocks[-1], condition):
+            listener.options["access_log_only"] = {"status_from": lowest_status}
         else:
             notes.about(chosen, _BY_STATUS + HARMLESS)
 
 
 def _first_logged(http: Directive, variable: str) -> int | None:
     """Return N if a `map $status` makes `variable` true exactly for statuses >= N; else None."""
-    table = next((each for each in http.all("map") if each.words == ("$status", variable)), None)
-    rows = {} if table is None else {row.name: row.value for row in table.block or ()}
+    status_map = next(
+        (map_block for map_block in http.all("map") if map_block.words == ("$status", variable)),
+        None,
+    )
+    rows = {} if status_map is None else {row.name: row.value for row in status_map.block or ()}
     patterns = {key.lstrip("~*"): value for key, value in rows.items() if key.startswith("~")}
     if any("$" in value for value in rows.values()) or not all(map(_is_simple, patterns)):
         return None
@@ -79,33 +90,43 @@ def _first_logged(http: Directive, variable: str) -> int | None:
 
 def read_tracing(servers: Sequence[Scope], listener: ListenerDraft, notes: Notes) -> None:
     """Give `listener` its `tracing` if any location of its `servers` was traced."""
-    scopes = [each for server in servers for each in (server, *all_within(server))]
-    switches = [found for scope in scopes if (found := _switch(scope))]
+    scopes = [scope for server in servers for scope in (server, *all_within(server))]
+    switches = [switch for scope in scopes if (switch := _switch(scope))]
     if not switches:
         return
-    http, first = servers[0].blocks[-1], switches[0]
-    tracing: Options = {"by_default": all(map(_switch, servers)), **_sampling(http, first, notes)}
+
+    http = servers[0].blocks[-1]
+    first_switch = switches[0]
+    tracing: Options = {
+        "by_default": all(map(_switch, servers)),
+        **_sampling(http, first_switch, notes),
+    }
     for other in switches:
-        if other.value != first.value:
+        if other.value != first_switch.value:
             notes.about(other, "a listener has one `sample`, for all of its routes")
+
     exporter = servers[0].last("otel_exporter")
-    for scope in scopes:  # meshlb always passes the context on.
+    for scope in scopes:  # Mark these as used: meshlb always passes the trace context on.
         scope.group("otel_trace_context", "opentelemetry_propagate")
     if exporter is not None and (endpoint := exporter.last("endpoint")) is not None:
         url = endpoint.value if "://" in endpoint.value else f"http://{endpoint.value}"
-        if fits("listener.*.tracing.endpoint", url := re.sub(r":4317\Z", ":4318", url)):
+        url = re.sub(r":4317\Z", ":4318", url)  # These are OTLP's ports for gRPC and for HTTP.
+        if fits("listener.*.tracing.endpoint", url):
             tracing["endpoint"] = url
         notes.about(endpoint, _BY_HTTP)
-    for each in () if exporter is None else exporter.all("header", "trusted_certificate"):
-        instead = "set `OTEL_EXPORTER_OTLP_HEADERS` or `OTEL_EXPORTER_OTLP_CERTIFICATE` instead"
-        notes.add(each.place, each.name, instead)
-    if fits("listener.*.tracing.service", service := servers[0].value("otel_service_name")):
+    if exporter is not None:
+        for directive in exporter.all("header", "trusted_certificate"):
+            advice = "set `OTEL_EXPORTER_OTLP_HEADERS` or `OTEL_EXPORTER_OTLP_CERTIFICATE` instead"
+            notes.add(directive.place, directive.name, advice)
+
+    service = servers[0].value("otel_service_name")
+    if fits("listener.*.tracing.service", service):
         tracing["service"] = service
     listener.options["tracing"] = tracing
 
 
 def trace_of(location: Scope, listener: ListenerDraft) -> Options:
-    """Return the option for the route of `location`, if it differs from its listener."""
+    """Return the `trace` option for the route of `location`, if it differs from the listener."""
     tracing = listener.options.get("tracing")
     is_traced = _switch(location) is not None
     return {"trace": is_traced} if tracing and tracing["by_default"] != is_traced else {}
@@ -113,19 +134,21 @@ def trace_of(location: Scope, listener: ListenerDraft) -> Options:
 
 def _switch(scope: Scope) -> Directive | None:
     """Return the directive that turns tracing on, by nginx's module or by OpenTelemetry's."""
-    found = scope.last("otel_trace") or scope.last("opentelemetry")
-    return None if found is None or found.value == "off" else found
+    directive = scope.last("otel_trace") or scope.last("opentelemetry")
+    return None if directive is None or directive.value == "off" else directive
 
 
 def _sampling(http: Directive, switch: Directive, notes: Notes) -> Options:
+    """Return the sampling options for `switch`, the directive that turns tracing on."""
     if switch.value == "on":
         return {}
     if switch.value == "$otel_parent_sampled":
         return {"sample": "0%", "follow": "all"}
+    # The value may be a variable that `split_clients` turns on for a percentage of the requests.
     for split in http.all("split_clients"):
         shares = [row.name for row in split.block or () if row.value in ("on", "1")]
-        is_share = len(shares) == 1 and fits("listener.*.tracing.sample", shares[0])
-        if split.words[1:] == (switch.value,) and is_share:
+        has_one_share = len(shares) == 1 and fits("listener.*.tracing.sample", shares[0])
+        if split.words[1:] == (switch.value,) and has_one_share:
             return {"sample": shares[0]}
     notes.about(switch, _ALL_SAMPLED)
     return {}

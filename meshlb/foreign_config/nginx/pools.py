@@ -1,10 +1,11 @@
 """Converts the backends of nginx into pools: those of an `upstream`, or the one in `proxy_pass`.
 
-This covers `server`, balancing, `sticky` and TLS. `HttpBlock` keeps the pools of one `http` block.
+This covers `server`, balancing, `sticky` and TLS. `HttpBlock` keeps the pools of one `http` block,
+and `HttpBlock.pool_for` makes each pool at its first use.
 
-`HttpBlock.pool_for` makes each pool at its first use. `rules` are the pool's sticky rules. Its
-`old_proxy` describes nginx's hash or cookie, so that meshlb can *follow* it: existing clients keep
-their backends after the migration. A *note* tells the user about a setting that is not converted.
+A pool's `old_proxy` option describes nginx's hash or cookie, so that meshlb can reproduce nginx's
+choice, and existing clients keep their backends after the migration. Settings that are not
+converted become notes for the user.
 """
 
 import hashlib
@@ -43,6 +44,7 @@ _SERVER_FLAGS: Final = frozenset(("backup", "max_conns", "route", "slow_start", 
 """The flags of a `server` that are carried over."""
 
 _FLAGS: Final = frozenset(("cookie", "httponly", "no_fallback", "secure"))
+"""The words in `sticky` that have no `=`, and yet are not the cookie's name."""
 _TIME: Final = re.compile(r"(\d{1,10})(ms|[smhdwMy]?)", re.ASCII)
 _SECONDS: Final = {
     "ms": 1e-3,
@@ -56,7 +58,9 @@ _SECONDS: Final = {
     "y": 31_536_000.0,
 }
 _is_sent_key = re.compile(r"\$(arg|cookie|http)_\w+").fullmatch
+"""Matches a variable that is a query parameter, a cookie or a header of the request."""
 _is_literal = re.compile(r"[\d.]+:\d+|\[.*|unix:.*").fullmatch
+"""Matches a backend's address that is an IP address or a Unix socket, and not a host name."""
 
 
 def seconds_of(text: str) -> float | None:
@@ -67,7 +71,7 @@ def seconds_of(text: str) -> float | None:
 
 
 def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolDraft:
-    """Add the pool for an `upstream` block."""
+    """Add the pool for an `upstream` block; `keys` finds where its hash key comes from."""
     name = upstream.words[0] if upstream.words else "upstream"
     pool = draft.add_pool(upstream.place, name, f"upstream {name}")
     servers = [_add_server(draft, pool, server) for server in upstream.all("server")]
@@ -79,46 +83,60 @@ def add_upstream(draft: Draft, upstream: Directive, keys: UpstreamKeys) -> PoolD
                     "meshlb uses a backup only if all other backends are down, and not if they "
                     "are full",
                 )
-    rules: list[Options] = []
+
+    sticky_rules: list[Options] = []
     # `sticky` finds the backend of a known client; the other methods choose one for a new client.
-    for directive in sorted(upstream.block or (), key=lambda each: each.name != "sticky"):
-        _read_method(draft, pool, directive, rules, partial(keys.keys_of, name))
-    _follow_nginx(draft.notes, pool, upstream, [*filter(None, servers)], rules)
-    # A cookie without `expires` is valid until the browser is closed.
-    pool.stick([{"ttl": HASHED_TTL_S, **rule} for rule in rules])
-    if rules and not any(upstream.all("sticky")):
-        for row in pool.backends:
-            # Clients that a hash distributes return to their backend as soon as it is up.
-            if "backup" in row.options:
-                row.options["sticky"] = False
+    for directive in sorted(upstream.block or (), key=lambda child: child.name != "sticky"):
+        _read_method(draft, pool, directive, sticky_rules, partial(keys.keys_of, name))
+    _follow_nginx(draft.notes, pool, upstream, [*filter(None, servers)], sticky_rules)
+
+    # A cookie without `expires` is valid until the browser is closed, so a rule without a `ttl`
+    # gets a long one.
+    pool.stick([{"ttl": HASHED_TTL_S, **rule} for rule in sticky_rules])
+    if sticky_rules and not any(upstream.all("sticky")):
+        for backend in pool.backends:
+            # With a hash, nginx's clients leave a backup as soon as their backend is up again.
+            if "backup" in backend.options:
+                backend.options["sticky"] = False
     return pool
 
 
 def _follow_nginx(
     notes: Notes, pool: PoolDraft, upstream: Directive, servers: list[Options], rules: list[Options]
 ) -> None:
-    """Write the pool's `old_proxy`, or a note that clients change their backends."""
-    for method in upstream.block or () if rules else ():
-        if old_hash := _old_hash(method, rules):
+    """Describe nginx's hash or cookie in the pool's `old_proxy`, so that clients stay put.
+
+    Where that is impossible, a note says that clients change their backends. `servers` are the
+    results of `_add_server`, and `rules` are the pool's sticky rules.
+    """
+    directives = (upstream.block or ()) if rules else ()
+    for directive in directives:
+        if old_hash := _old_hash(directive, rules):
             pool.options.setdefault("old_proxy", {}).update(old_hash)
-            for row in pool.backends:
-                if not _is_literal(row.options["address"]):
-                    notes.add(row.place, f"server {row.options['address']}", SEVERAL_ADDRESSES)
-        elif method.name == "sticky" and rules[0]["by"] == "cookie" and "name" in rules[0]:
+            for backend in pool.backends:
+                if not _is_literal(backend.options["address"]):
+                    notes.add(
+                        backend.place, f"server {backend.options['address']}", SEVERAL_ADDRESSES
+                    )
+        elif directive.name == "sticky" and rules[0]["by"] == "cookie" and "name" in rules[0]:
             # The third-party `sticky` module (no `cookie` argument) computes other values.
-            values = [each["cookie"] for each in servers if method.words[:1] == ("cookie",)]
-            flags = [each for each in method.words[2:] if not each.startswith("expires=")]
+            cookie_values = [
+                server["cookie"] for server in servers if directive.words[:1] == ("cookie",)
+            ]
+            flags = [flag for flag in directive.words[2:] if not flag.startswith("expires=")]
             flags += [f"Max-Age={rules[0]['ttl']:.0f}"] if "ttl" in rules[0] else []
-            attributes = "; ".join(each for each in flags if "$" not in each) or "Path=/"
-            if not follow_cookie(pool, rules[0], values, part="whole", attributes=attributes):
-                notes.about(method, NOT_KEPT)
-        elif method.name in ("hash", "sticky") and servers[1:]:
-            notes.about(method, NOT_KEPT)
+            attributes = "; ".join(flag for flag in flags if "$" not in flag) or "Path=/"
+            if not follow_cookie(
+                pool, rules[0], cookie_values, part="whole", attributes=attributes
+            ):
+                notes.about(directive, NOT_KEPT)
+        elif directive.name in ("hash", "sticky") and servers[1:]:
+            notes.about(directive, NOT_KEPT)
     list_servers(pool, servers)
 
 
-def _old_hash(method: Directive, rules: list[Options]) -> Options:
-    """Return the options of `old_proxy` that follow a hash; nothing if none can."""
+def _old_hash(method: Directive, sticky_rules: list[Options]) -> Options:
+    """Return the options of `old_proxy` that reproduce nginx's hash; empty if none can."""
     match (method.name, *method.words):
         case ("ip_hash",):
             return {"hash": "nginx"}
@@ -127,21 +145,27 @@ def _old_hash(method: Directive, rules: list[Options]) -> Options:
         case ("hash", "$binary_remote_addr", "consistent"):
             return {"hash": "nginx-consistent", "hash_of": "binary-address"}
         case ("hash", key, "consistent") if _is_sent_key(key):
-            name, *others = {rule.get("name", "").lower() for rule in rules}
-            if not others and fits("pool.*.sticky.*.name", name):
+            # The sticky rules must all read the same name, whatever its case.
+            name, *other_names = {rule.get("name", "").lower() for rule in sticky_rules}
+            if not other_names and fits("pool.*.sticky.*.name", name):
                 return {"hash": "nginx-consistent", "hash_of": "key"}
     return {}
 
 
-def add_address(draft: Draft, place: SourceLine, text: str, port: int) -> PoolDraft | None:
-    """Add the pool for one address; return None if the address is invalid."""
+def add_address(draft: Draft, source_line: SourceLine, text: str, port: int) -> PoolDraft | None:
+    """Add a pool whose one backend is at the address `text`; return None if that is invalid.
+
+    `port` is used if the address has none.
+    """
     address = backend_address(text, port)
     if address is None:
         return None
-    note_hidden_socket(draft.notes, place, address)
+    note_hidden_socket(draft.notes, source_line, address)
     name = _name_of(address)
-    pool = draft.add_pool(place, name or f"{address.host}-{address.port}", f"proxy_pass to {text}")
-    pool.add_backend(place, address, name=name)
+    pool = draft.add_pool(
+        source_line, name or f"{address.host}-{address.port}", f"proxy_pass to {text}"
+    )
+    pool.add_backend(source_line, address, name=name)
     return pool
 
 
@@ -151,35 +175,42 @@ def _name_of(address: Address) -> str:
 
 
 def _add_server(draft: Draft, pool: PoolDraft, server: Directive) -> Options | None:
-    """Add a backend; return the server for `list_servers`, unless it is an unused backup."""
+    """Add the backend for a `server` of an upstream, and return its entry for `list_servers`.
+
+    A server that is invalid or marked `down` is left out with a note. Its entry is then a
+    placeholder, or None if it is a backup.
+    """
     text, *flags = server.words or ("",)
-    given = dict(flag.partition("=")[::2] for flag in flags)
+    parameters = dict(flag.partition("=")[::2] for flag in flags)  # `name=value`, or a bare name.
     address = backend_address(text, 80)
-    why = ""
-    weight = parse_number(given.get("weight", ""))
+    omission_reason = ""
+    weight = parse_number(parameters.get("weight", ""))
     if address is None:
-        why = address_fault(text)
-    elif "down" in given:
-        why = "is marked as down in the old file; left out"
-    if why or address is None:
-        draft.notes.about(server, why)
+        omission_reason = address_fault(text)
+    elif "down" in parameters:
+        omission_reason = "is marked as down in the old file; left out"
+    if omission_reason or address is None:
+        draft.notes.about(server, omission_reason)
         # A placeholder keeps the positions of the other servers in nginx's hash.
-        gap = {"name": "left-out", "cookie": "left-out", "weight": weight or 1}
-        return None if "backup" in given else gap
+        placeholder = {"name": "left-out", "cookie": "left-out", "weight": weight or 1}
+        return None if "backup" in parameters else placeholder
+
     note_hidden_socket(draft.notes, server.place, address)
-    for flag in given:
+    for flag in parameters:
         if flag not in _SERVER_FLAGS and not has_no_effect(SourceKind.NGINX, f"server: {flag}"):
             draft.notes.add(server.place, f"{flag} of a server", NO_COUNTERPART)
-    options: Options = {"backup": True} if "backup" in given else {}
+    options: Options = {"backup": True} if "backup" in parameters else {}
     if weight is not None:
         options["weight"] = weight
     pool.add_backend(server.place, address, name=_name_of(address), **options)
-    limit_connections(draft.notes, pool, server.place, given.get("max_conns", ""))
-    start_slowly(draft.notes, pool, server.place, seconds_of(given.get("slow_start", "0")))
+    limit_connections(draft.notes, pool, server.place, parameters.get("max_conns", ""))
+    start_slowly(draft.notes, pool, server.place, seconds_of(parameters.get("slow_start", "0")))
     if "max_connections" in pool.options:
-        pool.options.setdefault("queue_timeout", 0.0)
+        pool.options.setdefault("queue_timeout", 0.0)  # nginx queues nothing without `queue`.
+
+    # In nginx's sticky cookie, a server is its `route`, or else the MD5 of its IP address and port.
     digest = hashlib.md5(str(address).encode(), usedforsecurity=False).hexdigest()
-    cookie = given.get("route", digest if _is_literal(str(address)) else "")
+    cookie = parameters.get("route", digest if _is_literal(str(address)) else "")
     return {**pool.backends[-1].options, "cookie": cookie, "spelled": text}
 
 
@@ -187,73 +218,84 @@ def _read_method(
     draft: Draft,
     pool: PoolDraft,
     directive: Directive,
-    rules: list[Options],
+    sticky_rules: list[Options],
     keys_of: Callable[[str], Keys],
 ) -> None:
-    """Read a directive of an `upstream` that is not a `server`."""
+    """Convert a directive of an `upstream` other than `server`, such as a balancing method.
+
+    New rules are appended to `sticky_rules`. `keys_of` returns the parts of a request from which a
+    hash key comes.
+    """
     words = directive.words
-    found = list[Options]()
+    new_rules = list[Options]()
     match (directive.name, *words):
         case ("least_conn" | "least_time" | "fair", *_):
             pool.options["balance"] = "least-connections"
             return
         case ("ip_hash",):
-            found = [{"by": "source-ip", "ipv4_prefix": 24}]
+            # `ip_hash` uses the first three bytes of an IPv4 address.
+            new_rules = [{"by": "source-ip", "ipv4_prefix": 24}]
         case ("hash", key, *_):
-            if hash_url(pool, keys := keys_of(key), directive, draft.notes, rules):
+            if hash_url(pool, keys := keys_of(key), directive, draft.notes, sticky_rules):
                 return
-            found = rules_for(keys, HASHED_TTL_S, directive, draft.notes, rules)
+            new_rules = rules_for(keys, HASHED_TTL_S, directive, draft.notes, sticky_rules)
         case ("sticky", "route", *variables):
-            found = next(filter(None, map(_of_one_client, variables)), [])
+            new_rules = next(filter(None, map(_of_one_client, variables)), [])
         case ("sticky", "learn", *flags):
-            given = dict(flag.partition("=")[::2] for flag in flags)
-            timeout = seconds_of(given.get("timeout", "")) or 600.0
-            found = _of_one_client(given.get("lookup", ""), timeout)
-            created = given.get("create", "").lower().replace("$upstream_", "$")
-            if found and created != given["lookup"].lower().replace("$arg_", "$cookie_"):
+            parameters = dict(flag.partition("=")[::2] for flag in flags)
+            timeout = seconds_of(parameters.get("timeout", "")) or 600.0  # nginx's default.
+            new_rules = _of_one_client(parameters.get("lookup", ""), timeout)
+            # `create=$upstream_cookie_id` has to name the same thing as `lookup=$cookie_id`.
+            created = parameters.get("create", "").lower().replace("$upstream_", "$")
+            if new_rules and created != parameters["lookup"].lower().replace("$arg_", "$cookie_"):
                 draft.notes.unsticks(directive, SAME_NAME)
         case ("sticky", *flags):
-            found = [_cookie(flags)]
+            new_rules = [_cookie(flags)]
             if any(flag.startswith("path=") and flag != "path=/" for flag in flags):
                 draft.notes.about(directive, "the cookie is valid for all paths of its host")
             if "$" in directive.text or "expires=max" in flags:
-                instead = "variables and `expires=max` are left out: see the options of `sticky`"
-                draft.notes.about(directive, instead)
+                advice = "variables and `expires=max` are left out: see the options of `sticky`"
+                draft.notes.about(directive, advice)
         case ("queue", _, *flags):
-            given = dict(flag.partition("=")[::2] for flag in flags)
-            pool.options["queue_timeout"] = seconds_of(given.get("timeout", "")) or 60.0
+            parameters = dict(flag.partition("=")[::2] for flag in flags)
+            # nginx's default is a minute.
+            pool.options["queue_timeout"] = seconds_of(parameters.get("timeout", "")) or 60.0
             return
         case (name, *_) if name == "server" or has_no_effect(SourceKind.NGINX, directive.text):
             return
         case _:
             draft.notes.about(directive, instead_of(directive))
             return
-    if not found:
+
+    if not new_rules:
         draft.notes.about(directive, KNOWN_BY)
         return
-    rules += found
+    sticky_rules += new_rules
     if directive.name != "sticky":
         pool.options["balance"] = "rendezvous"
 
 
 def _of_one_client(variable: str, ttl: float = HASHED_TTL_S) -> list[Options]:
-    """Return the rules for a built-in variable that has a session's id; empty for any other."""
+    """Return the sticky rules that read a session's id from a built-in variable.
+
+    The result is empty if no rule can read that variable exactly.
+    """
     keys = RequestVariables({}).keys_of(variable)
     return [key.rule(ttl) for key in keys if not (key.note or key.hash_by)]
 
 
 def _cookie(flags: list[str]) -> Options:
     """Return the rule for `sticky cookie NAME expires=1h`, or the module's `sticky name=NAME`."""
-    given = dict(flag.partition("=")[::2] for flag in flags)
+    parameters = dict(flag.partition("=")[::2] for flag in flags)
     rule: Options = {"by": "cookie"}
-    bare = [flag for flag in flags if "=" not in flag and flag not in _FLAGS]
-    if name := given.get("name") or "".join(bare[:1]):
+    bare_words = [flag for flag in flags if "=" not in flag and flag not in _FLAGS]
+    if name := parameters.get("name") or "".join(bare_words[:1]):
         rule["name"] = name
-    if (expires := seconds_of(given.get("expires", ""))) is not None:
+    if (expires := seconds_of(parameters.get("expires", ""))) is not None:
         rule |= {"ttl": expires, "persistent": True}
-    if (same_site := given.get("samesite", "").lower()) in ("lax", "strict", "none"):
+    if (same_site := parameters.get("samesite", "").lower()) in ("lax", "strict", "none"):
         rule["same_site"] = same_site
-    return {**rule, **cookie_domain(given.get("domain", ""))}
+    return {**rule, **cookie_domain(parameters.get("domain", ""))}
 
 
 def tls_to_backends(
@@ -267,8 +309,12 @@ def tls_to_backends(
 ) -> Options:
     """Return the `tls` of a pool; as in nginx, backends are only verified if the file says so.
 
-    `module` is the prefix of the directives, `proxy_` or `grpc_`. Certificates need to have the
-    name of the `upstream` if no other name is given.
+    Args:
+        module: the prefix of the directives, `proxy_` or `grpc_`.
+        upstream: the name that certificates need to have if `ssl_name` gives no other.
+        directory: the folder to which file names are relative.
+        is_snippet: whether this is from an Ingress, whose author must not make the node look at
+            files.
     """
     verifies = scope.value(f"{module}ssl_verify") == "on"
     tls: Options = {"verify": verifies}
@@ -279,16 +325,19 @@ def tls_to_backends(
             notes.about(authority, "found no such file; put it there, and import again")
     if (crl := scope.last(f"{module}ssl_crl")) is not None and verifies:
         notes.about(crl, "meshlb also accepts revoked certificates from backends", exposes=True)
+
+    # nginx uses this name to verify the certificate, and for SNI.
     name = scope.value(f"{module}ssl_name") or upstream
-    is_used = verifies or scope.value(f"{module}ssl_server_name") == "on"
+    uses_name = verifies or scope.value(f"{module}ssl_server_name") == "on"
     if name in ("$host", "$http_host", "$ssl_server_name") and module == "proxy_":
         tls["use_request_host"] = True
-    elif is_used and fits("pool.*.tls.server_name", host := re.sub(r":\d+\Z", "", name)):
+    elif uses_name and fits("pool.*.tls.server_name", host := re.sub(r":\d+\Z", "", name)):
         tls["server_name"] = host
-    elif is_used and name != "$proxy_host":
-        for each in scope.peek(f"{module}ssl_name"):
-            notes.about(each, "expected a fixed name: set `server_name` in `tls` of the pool")
-    cert, key = (scope.value(f"{module}ssl_certificate{each}") for each in ("", "_key"))
+    elif uses_name and name != "$proxy_host":
+        for directive in scope.peek(f"{module}ssl_name"):
+            notes.about(directive, "expected a fixed name: set `server_name` in `tls` of the pool")
+
+    cert, key = (scope.value(f"{module}ssl_certificate{suffix}") for suffix in ("", "_key"))
     if cert and key:
         tls |= {"cert": str(directory / cert), "key": str(directory / key)}
     return tls
@@ -300,42 +349,47 @@ def demands_on_clients(scope: Scope, directory: Path) -> Options:
     if mode not in ("on", "optional"):
         return {}
     authority = scope.value("ssl_client_certificate") or scope.value("ssl_trusted_certificate")
-    demands: Options = {"client_ca": str(directory / authority)}
+    options: Options = {"client_ca": str(directory / authority)}
     if mode == "optional":
-        demands["client_verify"] = mode
+        options["client_verify"] = mode
     if (depth := parse_number(scope.value("ssl_verify_depth") or "1")) is not None:
-        demands["client_verify_depth"] = min(depth, VERIFY_DEPTH_MAX)
-    if revoked := scope.value("ssl_crl"):
-        demands["client_crl"] = str(directory / revoked)
-    return demands
+        options["client_verify_depth"] = min(depth, VERIFY_DEPTH_MAX)
+    if crl_file := scope.value("ssl_crl"):
+        options["client_crl"] = str(directory / crl_file)
+    return options
 
 
 def tls_versions(scope: Scope, notes: Notes) -> Options:
-    """Return the `min_version` of a server, and note what else its handshakes lose."""
-    for each in scope.group("ssl_verify_client"):
-        if each.value == "optional_no_ca":
-            instead = "meshlb asks only for certificates that it verifies: see `client_ca` in `tls`"
-            notes.add(each.place, each.name, instead)
-    lines = scope.group("ssl_protocols")
-    versions = {word for each in lines for word in each.words}
+    """Return the `min_version` option for a server, if it allows only TLS 1.3.
+
+    Also note `optional_no_ca` and the versions before 1.2, which meshlb does not have.
+    """
+    for directive in scope.group("ssl_verify_client"):
+        if directive.value == "optional_no_ca":
+            advice = "meshlb asks only for certificates that it verifies: see `client_ca` in `tls`"
+            notes.add(directive.place, directive.name, advice)
+    protocol_directives = scope.group("ssl_protocols")
+    versions = {word for directive in protocol_directives for word in directive.words}
     if versions & {"SSLv3", "TLSv1", "TLSv1.1"}:
-        notes.add(lines[0].place, "ssl_protocols", "clients need at least TLS 1.2")
-    return {"min_version": "1.3"} if versions & {"TLSv1.2", "TLSv1.3"} == {"TLSv1.3"} else {}
+        notes.add(protocol_directives[0].place, "ssl_protocols", "clients need at least TLS 1.2")
+    only_tls13 = versions & {"TLSv1.2", "TLSv1.3"} == {"TLSv1.3"}
+    return {"min_version": "1.3"} if only_tls13 else {}
 
 
 class HttpBlock:
-    """What all servers of an `http` block have in common.
+    """The state that all servers of an `http` block share while they are converted.
 
     Attributes:
-        notes: receives the notes.
+        notes: receives the notes for the user on what is not converted.
         defaults: receives the defaults of nginx that differ in meshlb.
         directory: the folder to which file names are relative.
         upstreams: the `upstream` blocks by name.
-        losses: the lost access rules of the place that is being read.
-        written: the variables that modules and named groups set outside of servers.
-        zones: the limits to which `limit_req` refers.
-        is_snippet: the block is only the frame around a snippet of an Ingress. Its author must
-            not make the node look at any path.
+        losses: the access rules of the current block that could not be converted, until routes
+            are added that refuse their requests.
+        written: the variables that modules and named regex groups set outside of servers.
+        zones: the rate limits of `limit_req_zone` by name, to which `limit_req` refers.
+        is_snippet: whether the block is only the frame around a snippet of nginx configuration
+            from an Ingress. Its author must not make the node look at any path.
     """
 
     def __init__(self, draft: Draft, http: Directive, directory: Path) -> None:
@@ -344,7 +398,7 @@ class HttpBlock:
         self.defaults = draft.defaults
         self.directory = directory
         self.is_snippet = draft.is_part
-        self.upstreams = {each.value: each for each in http.all("upstream")}
+        self.upstreams = {upstream.value: upstream for upstream in http.all("upstream")}
         self.losses: list[Loss] = []
         self.written = frozenset(written_in(http))
         self.zones = zones_of(http)
@@ -361,15 +415,16 @@ class HttpBlock:
         )
 
     def pool_for(
-        self, place: SourceLine, host: str, tls: Options | None, *, http2: bool
+        self, source_line: SourceLine, host: str, tls: Options | None, *, http2: bool
     ) -> PoolDraft | None:
         """Return the pool that `proxy_pass` or `grpc_pass` names; None if its host is invalid."""
+        # TLS and HTTP/2 are options of a pool, so an upstream gets a pool for each combination.
         key = f"{host} {http2} {tls}"
         if key not in self._pools:
             if host in self.upstreams:
                 pool: PoolDraft | None = add_upstream(self._draft, self.upstreams[host], self._keys)
             else:
-                pool = add_address(self._draft, place, host, 80 if tls is None else 443)
+                pool = add_address(self._draft, source_line, host, 80 if tls is None else 443)
             if pool is not None and tls is not None:
                 pool.options["tls"] = tls
             if pool is not None and http2:
@@ -378,6 +433,6 @@ class HttpBlock:
             self._pools[key] = pool
         return self._pools[key]
 
-    def lose(self, line: Directive, instead: str) -> None:
+    def lose(self, directive: Directive, advice: str) -> None:
         """Record an unconverted access rule, so that the requests it covers are refused."""
-        self.losses.append(Loss(line, instead))
+        self.losses.append(Loss(directive, advice))

@@ -34,189 +34,250 @@ from meshlb.foreign_config.routing.path_prefixes import strip_for, stripping
 
 _OWN_REDIRECTS: Final = "the backend's redirects keep its own path: have it use the public one"
 _QUERY: Final = re.compile(r"(?:\$is_args|\?)\$(?:args|query_string)\Z")
-"""Matches the query at the end of an address, which backends get anyway."""
+"""Matches the query at the end of a URL, which backends get anyway."""
 
 _BACKEND: Final = re.compile(
     r"(https?|grpcs?)://(unix:/[^:$]+|[^/$]+):?(/(?:[^$]|\$\d)*|\$\d)?(\$(?:request_)?uri)?"
 )
-"""Matches the scheme, the host, and the new path, or a variable for the unchanged one."""
+"""Matches the URL of a backend. The groups are (1) the scheme, (2) the host, (3) the new path, if
+any, and (4) `$uri` or `$request_uri`, if the URL ends with it.
+"""
 
 
 def read_proxy_pass(
     server: ServerDraft,
-    here: Condition,
-    passed: Directive,
-    chain: Sequence[Scope],
-    moved: Directive | None,
+    in_location: Condition,
+    pass_directive: Directive,
+    location_chain: Sequence[Scope],
+    path_changed_by: Directive | None,
 ) -> None:
     """Add the routes for a `proxy_pass` or `grpc_pass`, one for each value of a variable in it.
 
-    It is in the last location of `chain`. `moved` is the `try_files` that changed the path.
+    Args:
+        in_location: the condition for the requests of the first location in `location_chain`.
+        pass_directive: the `proxy_pass` or `grpc_pass`, which is in the last of the locations.
+        location_chain: the locations that the requests go through, as with `try_files $uri @app`.
+        path_changed_by: the `try_files` that changed the path on the way, if any.
     """
-    gates, scope = server.restrict_access(here, *chain), chain[-1]
-    if not gates:
-        return
-    for each in scope.blocks[0].all("try_files"):
-        instead = "the backend also gets the requests for which there is no file"
-        if (last := "".join(each.words[-1:])).startswith("="):
-            server.close(here, Loss(each, instead, is_doubt=True))
-        elif not close_if_target_restricted(server, each, last, scope, here):
-            server.http.notes.about(each, instead)
-    if chain[1:] and (files := server.files_before(chain[0])):
-        follow_fallback_and_index(server, chain[0], here, files)
-        server.http.losses += filter(None, map(loss_of, chain[0].peek("disable_symlinks")))
-    targets = server.variables.values_of(passed.value)
-    strict = server.variables.values_of(passed.value, strictly=True)
-    tested = tuple(case for where, _ in targets for case in where)
-    server.close_if_address_forgeable(scope, tested, here)
-    if certain(tested) != tested:
-        targets = [(ALWAYS, passed.value)]
-    elif strict != targets and is_per_client(tested):
-        server.close(here, Loss(passed, APPROXIMATE, is_doubt=True))
-    elif strict != targets:
-        server.http.notes.about(passed, APPROXIMATE)
+    branches = server.restrict_access(in_location, *location_chain)
+    scope = location_chain[-1]
+    if not branches:
+        return  # Everybody is refused.
+
+    # Next to `proxy_pass`, `try_files` keeps requests for missing files from the backend, which a
+    # route cannot do.
+    for try_files in scope.blocks[0].all("try_files"):
+        advice = "the backend also gets the requests for which there is no file"
+        fallback = "".join(try_files.words[-1:])
+        if fallback.startswith("="):
+            server.close(in_location, Loss(try_files, advice, is_doubt=True))
+        elif not close_if_target_restricted(server, try_files, fallback, scope, in_location):
+            server.http.notes.about(try_files, advice)
+    if location_chain[1:] and (file_options := server.files_before(location_chain[0])):
+        follow_fallback_and_index(server, location_chain[0], in_location, file_options)
+        server.http.losses += filter(None, map(loss_of, location_chain[0].peek("disable_symlinks")))
+
+    # Variables may choose the URL. The strict values differ where routes only approximate nginx.
+    targets = server.variables.values_of(pass_directive.value)
+    strict_targets = server.variables.values_of(pass_directive.value, strictly=True)
+    choice_condition = tuple(case for where, _ in targets for case in where)
+    server.close_if_address_forgeable(scope, choice_condition, in_location)
+    if certain(choice_condition) != choice_condition:
+        # Routes cannot make the choice, so the variable stays unexpanded.
+        targets = [(ALWAYS, pass_directive.value)]
+    elif strict_targets != targets and is_per_client(choice_condition):
+        # A choice by client may serve as access control, so an approximation is not enough.
+        server.close(in_location, Loss(pass_directive, APPROXIMATE, is_doubt=True))
+    elif strict_targets != targets:
+        server.http.notes.about(pass_directive, APPROXIMATE)
+
     for where, target in targets:
-        if re.fullmatch(r"(?:\w+://)?(?:/.*|\$request_uri)?", target) and "$" in passed.value:
-            server.add(all_of([here, where]), refusal(502), *chain)
+        if (
+            re.fullmatch(r"(?:\w+://)?(?:/.*|\$request_uri)?", target)
+            and "$" in pass_directive.value
+        ):
+            # The variable is empty for these requests, so their URL has no host.
+            server.add(all_of([in_location, where]), refusal(502), *location_chain)
         else:
-            _proxy_to(server, all_of([here, where]), passed, target, gates, chain, moved)
+            _proxy_to(
+                server,
+                all_of([in_location, where]),
+                pass_directive,
+                target,
+                branches,
+                location_chain,
+                path_changed_by,
+            )
 
 
 def _proxy_to(
     server: ServerDraft,
-    here: Condition,
-    passed: Directive,
+    in_location: Condition,
+    pass_directive: Directive,
     target: str,
     gates: Gates,
-    chain: Sequence[Scope],
-    moved: Directive | None,
+    location_chain: Sequence[Scope],
+    path_changed_by: Directive | None,
 ) -> None:
-    scope = chain[-1]
-    module = passed.name.removesuffix("pass")
+    """Add the routes to the one backend URL `target`; see `read_proxy_pass` for the rest.
+
+    `gates` are the refusals and logins that apply to these requests.
+    """
+    scope = location_chain[-1]
+    # This is the prefix of the module's directives: `proxy_` or `grpc_`.
+    module = pass_directive.name.removesuffix("pass")
     if module == "grpc_" and "://" not in target:
         target = f"grpc://{target}"
-    match = _BACKEND.fullmatch(_QUERY.sub("", target))
+    url = _BACKEND.fullmatch(_QUERY.sub("", target))
     pool = None
-    if match is not None:
-        has_tls = match[1] in ("https", "grpcs")
-        tls = server.http.tls_for(scope, module, match[2]) if has_tls else None
-        pool = server.http.pool_for(passed.place, match[2], tls, http2=module == "grpc_")
-    if match is None or pool is None:
-        instead = "write a route for each value of the variable: each has one pool; left out"
+    if url is not None:
+        has_tls = url[1] in ("https", "grpcs")
+        tls = server.http.tls_for(scope, module, url[2]) if has_tls else None
+        pool = server.http.pool_for(pass_directive.place, url[2], tls, http2=module == "grpc_")
+    if url is None or pool is None:
+        advice = "write a route for each value of the variable: each has one pool; left out"
         if "$" not in target:
-            instead = address_fault(target)
-        server.http.notes.loses_route(passed, instead)
-        server.add(here, refusal(NOT_FOUND), *chain)
+            advice = address_fault(target)
+        server.http.notes.loses_route(pass_directive, advice)
+        server.add(in_location, refusal(NOT_FOUND), *location_chain)
         return
+
     server.features |= {"admission", "pool", module, f"{module}tls" if has_tls else module}
-    options, tells_host = proxy_options(server, pool, chain, gates, match[2], module)
-    # nginx rewrites only redirects to the name by which it knows the application.
-    is_kept = _keeps_redirects(scope)
-    ways = [*_path_changes(server, scope, passed, match[3])]
-    if moved is not None and match[4] != "$request_uri":
-        change = _rewrite_for(moved.words[-1])
-        if change and ways == [(ALWAYS, {})] and "files" not in options:
-            ways = [(ALWAYS, change)]
+    options, sends_upstream_host = proxy_options(
+        server, pool, location_chain, gates, url[2], module
+    )
+    keeps_redirects = _keeps_redirects(scope)
+    path_changes = [*_path_changes(server, scope, pass_directive, url[3])]
+    # The backend gets the path from `try_files`, unless the URL ends with the original one.
+    if path_changed_by is not None and url[4] != "$request_uri":
+        change = _rewrite_for(path_changed_by.words[-1])
+        if change and path_changes == [(ALWAYS, {})] and "files" not in options:
+            path_changes = [(ALWAYS, change)]
         else:
-            server.http.notes.about(moved, "the backend gets the client's path instead")
-    cookies = _cookie_path_option(server, scope, {change.get("strip_prefix") for _, change in ways})
-    for where, change in ways:
-        for case in all_of([here, where]):
-            own = {**options, **change}
+            server.http.notes.about(path_changed_by, "the backend gets the client's path instead")
+    cookie_option = _cookie_path_option(
+        server, scope, {change.get("strip_prefix") for _, change in path_changes}
+    )
+
+    for where, change in path_changes:
+        for case in all_of([in_location, where]):
+            route = {**options, **change}
+            # By default, nginx rewrites only the redirects to the name by which it knows the
+            # backend. `OWN_PLACES` makes a route do the same.
             if "strip_prefix" in change:
-                own |= {"map_locations": False if is_kept else OWN_PLACES, **cookies}
-            elif tells_host and not is_kept:
-                own["map_locations"] = OWN_PLACES
+                route |= {
+                    "map_locations": False if keeps_redirects else OWN_PLACES,
+                    **cookie_option,
+                }
+            elif sends_upstream_host and not keeps_redirects:
+                route["map_locations"] = OWN_PLACES
             if "rewrite" in change and "path_regex" not in change:
+                # `{1}` stands for the path after the location's prefix; spell it out for this case.
                 rest = _path_after(case, "".join(scope.blocks[0].words[-1:]))
-                own["rewrite"] = change["rewrite"].replace("{1}", rest or "{}")
-                if not fits("listener.*.routes.*.rewrite", own["rewrite"]):
-                    server.http.notes.about(passed, PATH_STAYS)
-                    del own["rewrite"]
-            server.add_admitted((case,), own, gates, *chain)
+                route["rewrite"] = change["rewrite"].replace("{1}", rest or "{}")
+                if not fits("listener.*.routes.*.rewrite", route["rewrite"]):
+                    server.http.notes.about(pass_directive, PATH_STAYS)
+                    del route["rewrite"]
+            server.add_admitted((case,), route, gates, *location_chain)
 
 
 def _path_changes(
-    server: ServerDraft, scope: Scope, passed: Directive, uri: str | None
+    server: ServerDraft, scope: Scope, pass_directive: Directive, uri: str | None
 ) -> Iterator[tuple[Condition, Options]]:
-    """Yield the options by which a backend gets other paths; the first match is in force.
+    """Yield (condition, route options) for the paths that a backend gets; the first match applies.
 
-    Without a `path_regex`, `{1}` stands for the path behind that of the location.
+    They come from the location's `rewrite`s, and from `uri`, the path in `proxy_pass`, if it has
+    one. In a `rewrite` option without a `path_regex`, `{1}` stands for the part of the path after
+    the location's prefix.
     """
     location = scope.blocks[0]
-    text = "".join(location.words[-1:])
-    own = expression_in(location)
-    for each in location.all("rewrite"):
-        if redirects(each):
+    location_path = "".join(location.words[-1:])
+    regex = expression_in(location)
+    for rewrite in location.all("rewrite"):
+        if redirects(rewrite):
             continue
-        new = "".join(each.words[1:2])
+        replacement = "".join(rewrite.words[1:2])
+        # Prefer `strip_prefix` to a regex, if the `rewrite` only removes a prefix.
         if (
-            own is None
-            and not _leaves_location(server, scope, each)
-            and (stripped := stripping(each.value, new))
+            regex is None
+            and not _leaves_location(server, scope, rewrite)
+            and (stripped := stripping(rewrite.value, replacement))
         ):
             yield from ((where, _strips(strip)) for where, strip in stripped)
             continue
-        expression = path_expression(each.value)
-        options = None if expression is None else expression.rewrite_to(new)
-        if expression is None or options is None or _leaves_location(server, scope, each):
-            server.http.notes.about(each, PATH_STAYS)
+        expression = path_expression(rewrite.value)
+        options = None if expression is None else expression.rewrite_to(replacement)
+        if expression is None or options is None or _leaves_location(server, scope, rewrite):
+            server.http.notes.about(rewrite, PATH_STAYS)
         else:
             yield expression.where, options
-    if uri is not None and "$" in uri:  # It refers to groups in the pattern of the location.
-        options = None if own is None else own.rewrite_to(uri)
+
+    if uri is not None and "$" in uri:  # It refers to groups in the regex of the location.
+        options = None if regex is None else regex.rewrite_to(uri)
         uri = None
         if options is not None:
             yield ALWAYS, options
             return
-        server.http.notes.about(passed, PATH_STAYS)
+        server.http.notes.about(pass_directive, PATH_STAYS)
+
     if uri is None:
         yield ALWAYS, {}
     elif location.words[:1] == ("=",):
-        if uri != text and not _keeps_redirects(scope):
-            server.http.notes.about(passed, _OWN_REDIRECTS)
-        yield ALWAYS, {"rewrite": uri} if uri != text else {}
+        if uri != location_path and not _keeps_redirects(scope):
+            server.http.notes.about(pass_directive, _OWN_REDIRECTS)
+        yield ALWAYS, {"rewrite": uri} if uri != location_path else {}
     else:
-        strip = strip_for(text, uri)
+        # nginx replaces the location's prefix with `uri`. Stripping a prefix often does the same.
+        strip = strip_for(location_path, uri)
         # If `/a` becomes `http://app/a/`, a backend gets `/a/b` for `/ab`.
-        is_joined = uri.endswith("/") and not text.endswith("/") and uri != "/"
+        inserts_slash = uri.endswith("/") and not location_path.endswith("/") and uri != "/"
         if strip is not None:
-            yield one_of([Criterion("path", text)]) if is_joined else ALWAYS, _strips(strip)
+            where = one_of([Criterion("path", location_path)]) if inserts_slash else ALWAYS
+            yield where, _strips(strip)
         elif not _keeps_redirects(scope):
-            server.http.notes.about(passed, _OWN_REDIRECTS)
-        if strip is None or is_joined:
-            yield one_of([Criterion("path", f"{text}*")]), {"rewrite": f"{uri}{{1}}"}
+            server.http.notes.about(pass_directive, _OWN_REDIRECTS)
+        if strip is None or inserts_slash:
+            yield one_of([Criterion("path", f"{location_path}*")]), {"rewrite": f"{uri}{{1}}"}
 
 
 def _leaves_location(server: ServerDraft, scope: Scope, rewrite: Directive) -> bool:
     """Return whether nginx lets another location answer after a `rewrite`."""
+    # Any text will do for the groups, to get a sample of the new path.
     path = re.sub(r"\$\{?\d\}?", "x", "".join(rewrite.words[1:2]).partition("?")[0])
     stays = rewrite.words[2:] == ("break",) or (scope.own("break") and not rewrite.words[2:])
     return not stays and server.locations.find(path) is not scope
 
 
-def _cookie_path_option(server: ServerDraft, scope: Scope, prefixes: Container[object]) -> Options:
+def _cookie_path_option(
+    server: ServerDraft, scope: Scope, stripped_prefixes: Container[object]
+) -> Options:
     """Return the option that puts cookie paths below the stripped prefix, if nginx does so."""
     directive = scope.last("proxy_cookie_path")
     if directive is None or directive.words == ("off",):
         return {}
-    before, after = (*directive.words, "", "")[:2]
-    if before == "/" and after.rstrip("/") in prefixes:
+    backend_path, public_path = (*directive.words, "", "")[:2]
+    if backend_path == "/" and public_path.rstrip("/") in stripped_prefixes:
         return {"map_cookies": True}
     server.http.notes.about(directive, "set `map_cookies` of the route instead")
     return {}
 
 
 def _keeps_redirects(scope: Scope) -> bool:
-    return any(each.value == "off" for each in scope.peek("proxy_redirect"))
+    """Return whether `proxy_redirect off` makes nginx leave the backend's redirects unchanged."""
+    return any(directive.value == "off" for directive in scope.peek("proxy_redirect"))
 
 
 def _rewrite_for(target: str) -> Options | None:
-    """Return the options by which a backend gets the last path of a `try_files`."""
+    """Return the options by which a backend gets `target`, the fallback of a `try_files`.
+
+    None means that a route cannot express it.
+    """
     path = re.sub(r"(?:\$is_args|[?&])\$(?:args|query_string)\Z", "", target)
     expression = path_expression("^(/.*)")
     assert expression is not None
-    return expression.rewrite_to(re.sub(r"\$uri\b", "$1", path) + "?" * (path == target))
+    # `try_files` drops the query unless `target` repeats it. In a rewrite, a final `?` does that.
+    ending = "?" if path == target else ""
+    return expression.rewrite_to(re.sub(r"\$uri\b", "$1", path) + ending)
 
 
 def _strips(prefix: str) -> Options:
@@ -224,16 +285,18 @@ def _strips(prefix: str) -> Options:
 
 
 def _path_of(case: Case) -> str:
-    found = (str(each.value) for each in case if each.option == "path" and each.holds)
-    return next(found, "/*")
+    paths = (
+        str(criterion.value) for criterion in case if criterion.option == "path" and criterion.holds
+    )
+    return next(paths, "/*")
 
 
-def _path_after(case: Case, begins: str) -> str | None:
-    """Return a case's path after the prefix `begins`; None if it lacks that prefix.
+def _path_after(case: Case, prefix: str) -> str | None:
+    """Return a case's path after the prefix `prefix`; None if it lacks that prefix.
 
     Stars become placeholders: `/app/*.php` after `/app/` is `{1}.php`.
     """
     path = _path_of(case)
     numbers = count(1)
-    rest = re.sub(r"\*", lambda _: f"{{{next(numbers)}}}", path[len(begins) :])
-    return rest if path.startswith(begins) else None
+    rest = re.sub(r"\*", lambda _: f"{{{next(numbers)}}}", path[len(prefix) :])
+    return rest if path.startswith(prefix) else None

@@ -18,29 +18,33 @@ _CODES: Final = {
     "307": 307,
     "308": 308,
 }
+"""The status for each flag of `rewrite`, and for each code of `return`, that redirects."""
 _ANY_PATH: Final = re.compile(
     r"\^?/?|\^?/?\??(?:\.\*|\((?:\?P?<(?P<name>\w+)>)?/?\??\.\*\))\$?", re.ASCII
 )
-"""Matches the patterns of a `rewrite` for all requests; the group may name the path."""
+"""Matches the regex of a `rewrite` that accepts every path; `name` is that of its named group."""
 
 _ELSEWHERE: Final = re.compile(r"https?://|\$scheme")
+"""Matches the beginning of a replacement that makes a `rewrite` redirect even without a flag."""
 _SITE: Final = re.compile(r"(https?://[^/?]+)?(.*)", re.DOTALL)
+"""Splits a URL into its origin, if it has one, and the rest."""
 _BY_TLS: Final = re.compile(r"https://(?:www\.)?\$(?:\{?http_)?(?:host|server_name)")
 _SAME_PATH: Final = re.compile(r"/?\$(?:request_uri|uri(?:\$is_args\$args|\?\$args)?)\??")
+"""Matches the variables that repeat the request's own path, with or without its query."""
 _QUERY: Final = re.compile(r"(?:\$is_args|[?&])\$(?:args|query_string)\Z")
 _HOST_NAME: Final = re.compile(r"[\w-]+(?:\.[\w-]+)*", re.ASCII)
 
 
 def is_error(directive: Directive) -> bool:
-    """Return whether a directive is a `return` with an error."""
+    """Return whether a directive is a `return` with a 4xx or 5xx status."""
     code = directive.value
     return directive.name == "return" and re.fullmatch(r"[45]\d\d", code, re.ASCII) is not None
 
 
 def redirects(rewrite: Directive) -> bool:
     """Return whether a `rewrite` redirects clients."""
-    is_at_once = rewrite.words[-1:] in (("permanent",), ("redirect",))
-    return is_at_once or _ELSEWHERE.match("".join(rewrite.words[1:2])) is not None
+    has_redirect_flag = rewrite.words[-1:] in (("permanent",), ("redirect",))
+    return has_redirect_flag or _ELSEWHERE.match("".join(rewrite.words[1:2])) is not None
 
 
 def is_for_tls(directive: Directive) -> bool:
@@ -49,59 +53,72 @@ def is_for_tls(directive: Directive) -> bool:
 
 
 def may_lead_back(target: str, where: Condition, scheme: str) -> bool:
-    """Return whether a request of `where` may be at the `redirect` of its route already."""
+    """Return whether a request that meets `where` may already be at the redirect's `target`.
+
+    `scheme` is that of the listener.
+    """
+    # The groups are the target's host and its path. Either may be missing.
     match = re.fullmatch(rf"(?:{scheme}://([^/:]+)[:\d]*)?(/[^?{{]*)?(?:\?.*|{{query}})?", target)
     if match is None:
         return False
-    there = [Criterion("path", match[2], is_exact=True)] if match[2] else []
+    target_criteria = [Criterion("path", match[2], is_exact=True)] if match[2] else []
     if match[1] and "{" not in match[1]:
-        there.append(Criterion("host", match[1].lower()))
-    return any(joined(case, frozenset(there)) is not None for case in where)
+        target_criteria.append(Criterion("host", match[1].lower()))
+    return any(joined(case, frozenset(target_criteria)) is not None for case in where)
 
 
 def answers_of(
     directive: Directive,
     scheme: str,
-    names: Sequence[str] = (),
+    server_names: Sequence[str] = (),
     *,
     kind: str = "",
     groups: PathExpression | None = None,
 ) -> Sequence[tuple[Condition, Options]]:
-    """Return the answers of a `return` or `rewrite` with their conditions.
+    """Convert a `return` or a redirecting `rewrite` into (condition, route options) pairs.
 
-    Empty if routes cannot answer so. `scheme` is that of the listener, `names` are those of the
-    server, and `kind` is the media type of a text. `groups` is the expression to which `$1` refers.
+    The result is empty if routes cannot respond in the same way.
+
+    Args:
+        scheme: the scheme of the listener.
+        server_names: the names of the server.
+        kind: the media type for the text of a `return`.
+        groups: the regex to whose groups `$1` refers.
     """
     if directive.name == "rewrite":
-        return _rewritten(directive, scheme, names)
+        return _rewritten(directive, scheme, server_names)
     code, url = (*directive.words, "", "")[:2]
-    if len(directive.words) == 1 and ":" in code:
+    if len(directive.words) == 1 and ":" in code:  # `return URL;` means a 302.
         code, url = "302", code
     if code in _CODES:
-        return _redirected(ALWAYS, url, code, scheme, names, groups)
-    is_fixed = "$" not in url and bool(url or not is_error(directive))
-    if is_fixed and (answer := fixed_answer(code, url, kind)) is not None:
+        return _redirected(ALWAYS, url, code, scheme, server_names, groups)
+
+    # With any other status, the second argument is the body. An error without one is a refusal.
+    has_fixed_body = "$" not in url and bool(url or not is_error(directive))
+    if has_fixed_body and (answer := fixed_answer(code, url, kind)) is not None:
         return [(ALWAYS, {"answer": answer})]
     return [(ALWAYS, refusal(int(code)))] if is_error(directive) else []
 
 
 def _rewritten(
-    directive: Directive, scheme: str, names: Sequence[str]
+    directive: Directive, scheme: str, server_names: Sequence[str]
 ) -> Sequence[tuple[Condition, Options]]:
+    """Convert a `rewrite` that redirects; see `answers_of`."""
     pattern, url, code = (*directive.words, "", "", "")[:3]
     code = code if code in _CODES else "redirect"
     if (match := _ANY_PATH.fullmatch(pattern)) is not None:
-        whole = re.sub(rf"/?\$\{{?(?:1|{match['name']})\b\}}?", "$request_uri", url)
-        if found := _redirected(ALWAYS, _with_query(whole), code, scheme, names):
-            return found
+        # The regex captures the whole path, so try to redirect without a regex.
+        url_with_path = re.sub(rf"/?\$\{{?(?:1|{match['name']})\b\}}?", "$request_uri", url)
+        if responses := _redirected(ALWAYS, _with_query(url_with_path), code, scheme, server_names):
+            return responses
     expression = path_expression(pattern)
     if expression is None:
         return []
-    return _redirected(expression.where, _with_query(url), code, scheme, names, expression)
+    return _redirected(expression.where, _with_query(url), code, scheme, server_names, expression)
 
 
 def _with_query(url: str) -> str:
-    """Return the address of a `rewrite` with the query, which nginx appends automatically."""
+    """Return the URL of a `rewrite` with the query, which nginx appends unless it ends in `?`."""
     return (
         url.removesuffix("?")
         if url.endswith("?") or "$request_uri" in url
@@ -114,33 +131,38 @@ def _redirected(
     url: str,
     code: str,
     scheme: str,
-    names: Sequence[str],
-    groups: PathExpression | None = None,
+    server_names: Sequence[str],
+    path_regex: PathExpression | None = None,
 ) -> Sequence[tuple[Condition, Options]]:
-    target = target_of(url if groups is None else groups.filled(url), scheme, names)
+    """Return the one (condition, options) pair for a redirect; none if a route cannot have it."""
+    target = target_of(url if path_regex is None else path_regex.filled(url), scheme, server_names)
     if target is None:
         return []
     options: Options = {"redirect": target, "redirect_status": _CODES[code]}
-    return [(where, options if groups is None else groups.with_groups(options))]
+    return [(where, options if path_regex is None else path_regex.with_groups(options))]
 
 
-def target_of(url: str, scheme: str, names: Sequence[str] = ()) -> str | None:
-    """Return the `redirect` of a route for an address of nginx; None if a route cannot have it."""
+def target_of(url: str, scheme: str, server_names: Sequence[str] = ()) -> str | None:
+    """Return the `redirect` of a route for a URL of nginx; None if a route cannot have it.
+
+    `server_names` are the names of the server; the first one is the value of `$server_name`.
+    """
     url = re.sub(r"\$\{(\w+)\}", r"$\1", url).replace("$scheme", scheme)
-    if names and _HOST_NAME.fullmatch(names[0]) and names[0] != "_":
-        url = url.replace("$server_name", names[0])
+    if server_names and _HOST_NAME.fullmatch(server_names[0]) and server_names[0] != "_":
+        url = url.replace("$server_name", server_names[0])
     url = re.sub(r"\$(?:http_)?host(?::\$server_port)?\b|\$server_name\b", "{host}", url)
+
     match = _SITE.fullmatch(url)
     assert match is not None
-    site = match[1] or ""
+    origin = match[1] or ""
     rest = match[2]
-    if "$" in site:
-        site, _, more = site.partition("$")
-        rest = f"${more}{rest}"
-    if site and _SAME_PATH.fullmatch(rest):
-        target = site
+    if "$" in origin:  # As in `https://a.test$request_uri`, where the variable begins the path.
+        origin, _, after_dollar = origin.partition("$")
+        rest = f"${after_dollar}{rest}"
+    if origin and _SAME_PATH.fullmatch(rest):
+        target = origin  # A redirect to a bare origin keeps the path and the query.
     else:
         query = "{query}" if _QUERY.search(rest) else ""
-        target = site + (_QUERY.sub("", rest) or "/") + query
-    is_good = "$" not in target and fits("listener.*.routes.*.redirect", target)
-    return target if is_good else None
+        target = origin + (_QUERY.sub("", rest) or "/") + query
+    is_valid = "$" not in target and fits("listener.*.routes.*.redirect", target)
+    return target if is_valid else None

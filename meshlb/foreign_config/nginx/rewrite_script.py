@@ -1,7 +1,12 @@
 """Converts the `if`, `set`, `rewrite`, `return` and `break` of an nginx server or location.
 
-nginx runs these lines in order, like a script, before it checks access. A *guard* is a line that
-may keep clients out. If routes cannot express a guard, its place is closed (see `server_draft`).
+nginx runs these directives in order, like a script, before it checks access. Some of them act as
+access rules, such as `if ($http_x_token != secret) { return 403; }`. If routes cannot express one
+of those, the import fails closed: it refuses the requests that the rule may have refused (see
+`server_draft`). Anything else that cannot be converted only becomes a note for the user.
+
+The condition of an `if` has two forms (`IfCondition`): the approximation that routes can test, and
+a strict form, which is unknown wherever that approximation may be wrong.
 """
 
 import os
@@ -49,13 +54,16 @@ from meshlb.foreign_config.routing.criteria import (
 from meshlb.foreign_config.routing.expressions import path_expression
 
 BREAKS_MAX: Final = 16
-"""The most criteria by which requests skip the rest of a block. Beyond them, it applies to all."""
+"""The most criteria for the requests that skip the rest of a block after a `break`. Beyond the
+limit, the rest of the block applies to the requests of further `break`s too, with a note.
+"""
 
 APPROXIMATE: Final = (
     "routes test this differently: they know no query in `$request_uri`, port in a host or pattern "
     "of methods, and try each cookie or decoded parameter of exactly that name. Check these routes"
 )
 _STEERING: Final = ("grpc_pass", "proxy_pass", "return", "rewrite", "root")
+"""The directives that decide what responds to a request."""
 _UNKNOWN: Final = "routes cannot test this; left out"
 _NO_ANSWER: Final = (
     "a route can redirect to one address, or to another site with the same path, or have an "
@@ -66,49 +74,66 @@ PATH_STAYS: Final = (
 )
 SCRIPT_DIRECTIVES: Final = ("break", "if", "return", "rewrite", "set")
 _IS_FOR_FILES: Final = re.compile(r"\(\s*!?-[defx]\b")
+"""Matches the condition of an `if` that tests a file, such as `(!-f $request_filename)`."""
 
 
-def read_script(server: ServerDraft, scope: Scope, here: Condition) -> bool:
-    """Convert the script of a block; return whether it answers all requests."""
+def read_script(server: ServerDraft, scope: Scope, in_block: Condition) -> bool:
+    """Convert the script of a block; return whether it answers all requests.
+
+    `in_block` is the condition for the requests that reach the block.
+    """
+    # An `include` that is still in the tree names a missing file, which may have had access rules.
+    # Those outside any location are handled once, with the script of the server.
     for block in scope.blocks:
-        for each in (
-            block.all("include") if scope is server.scope or block.name == "location" else ()
-        ):
-            scope.usage.mark(each)
-            server.close(here, Loss(each, NO_SUCH_FILE))
-    running = ALWAYS
-    for each in scope.blocks[0].block or ():
-        own = scope
+        if scope is server.scope or block.name == "location":
+            for include in block.all("include"):
+                scope.usage.mark(include)
+                server.close(in_block, Loss(include, NO_SUCH_FILE))
+
+    still_running = ALWAYS  # The requests that no `break` has stopped so far.
+    for directive in scope.blocks[0].block or ():
+        line_scope = scope
         test = EVERYBODY
-        if each.name == "if":
-            own = scope.within(each)
-            test = server.variables.condition_of(each)
-            test = _test_to_use(server, each, test)
-        for line in (each.block or ()) if each.name == "if" else [each]:
-            if not (running and any(test)) and line.name != "set":
+        if directive.name == "if":
+            line_scope = scope.within(directive)
+            test = server.variables.condition_of(directive)
+            test = _test_to_use(server, directive, test)
+        lines = (directive.block or ()) if directive.name == "if" else [directive]
+        for line in lines:
+            is_reachable = still_running and any(test)  # `NEVER` is false.
+            if not is_reachable and line.name != "set":
                 continue
-            if _read_line(server, line, own, test.within(running), here):
-                if test == EVERYBODY and running == ALWAYS:
+            answers_all = _read_line(server, line, line_scope, test.within(still_running), in_block)
+            if answers_all:
+                if test == EVERYBODY and still_running == ALWAYS:
                     return True
-                break
-            stops = _stopped_by(server, line, own, test)
-            if stops and sum(map(len, (*running, *stops))) <= BREAKS_MAX:
-                running = all_of([running, negated(stops)])
-            elif stops:
+                break  # No request gets to the rest of this `if`.
+
+            stopped = _stopped_by(server, line, line_scope, test)
+            if stopped and sum(map(len, (*still_running, *stopped))) <= BREAKS_MAX:
+                still_running = all_of([still_running, negated(stopped)])
+            elif stopped:
                 server.http.notes.about(line, "later lines of its block apply to its requests too")
     return False
 
 
-def _test_to_use(server: ServerDraft, condition: Directive, test: IfCondition) -> IfCondition:
-    """Return `test`, without its approximation if it decides on access and can be exact."""
-    file = re.fullmatch(r"if \( ?-[ef] (/[^$ ]+?) ?\)", condition.text)
-    is_switch = file and condition.names == {"set"} and not server.http.is_snippet
-    if file and is_switch and not os.path.exists(file[1]):  # It turns maintenance on.
-        server.http.notes.about(condition, _UNKNOWN)
+def _test_to_use(server: ServerDraft, if_block: Directive, test: IfCondition) -> IfCondition:
+    """Return the condition to use for an `if`, given `test`, the converted one.
+
+    If the `if` may decide on access, and its strict form has nothing unknown, that form replaces
+    the approximation.
+    """
+    # `if (-f /srv/maintenance) { set ...; }` is a switch for maintenance. If its file does not
+    # exist now, the switch is taken to be off.
+    file_test = re.fullmatch(r"if \( ?-[ef] (/[^$ ]+?) ?\)", if_block.text)
+    is_switch = file_test and if_block.names == {"set"} and not server.http.is_snippet
+    if file_test and is_switch and not os.path.exists(file_test[1]):
+        server.http.notes.about(if_block, _UNKNOWN)
         return IfCondition(NEVER, NEVER)
+
     is_exact = certain(test.strict) == test.strict
-    decides = refuses(condition) or _succeeds(condition)
-    return IfCondition(test.strict, test.strict) if is_exact and decides else test
+    decides_access = refuses(if_block) or _succeeds(if_block)
+    return IfCondition(test.strict, test.strict) if is_exact and decides_access else test
 
 
 def _has_new_path(server: ServerDraft) -> bool:
@@ -120,6 +145,7 @@ def _paths_of(server: ServerDraft, rewrite: Directive) -> Condition:
     """Return the requests whose path, after earlier changes, matches that of a `rewrite`."""
     if not _has_new_path(server):
         return paths_matching(rewrite.value)
+    # Evaluate it like `if ($uri ~ regex)`, which knows the earlier changes.
     test = replace(rewrite, words=("($uri", "~", rewrite.value, ")"))
     return server.variables.condition_of(test).strict
 
@@ -136,52 +162,67 @@ def _stopped_by(server: ServerDraft, line: Directive, scope: Scope, test: IfCond
 
 
 def _read_line(
-    server: ServerDraft, line: Directive, scope: Scope, test: IfCondition, here: Condition
+    server: ServerDraft, line: Directive, scope: Scope, test: IfCondition, in_block: Condition
 ) -> bool:
-    """Convert a line for the requests that pass `test`; return whether it answers them all."""
+    """Convert one directive of a script; return whether it answers all requests that reach it.
+
+    `test` is the condition of its `if`, if it is in one, and `in_block` that of its location.
+    """
     block = scope.blocks[0]
     if line.name.startswith("set") and line.value.startswith("$"):
+        # A module's directive, such as `set_by_lua`, assigns an undefined and so unknown variable.
         text = "".join(line.words[1:]) if line.name == "set" else f"${line.name}"
         server.variables.assign(line.value, text, test)
-        if line.value in ("$args", "$limit_rate"):
+        if line.value in ("$args", "$limit_rate"):  # Setting these changes what nginx does.
             server.http.notes.about(line, NO_COUNTERPART)
         return False
     if line.name not in SCRIPT_DIRECTIVES and block.name != "if":
-        return False
-    is_guard = _is_guard(server, line, scope, test)
-    if is_guard:
-        server.close_if_address_forgeable(scope, test.strict, here)
+        return False  # It is an ordinary setting, which other modules convert.
+
+    is_access_rule = _is_guard(server, line, scope, test)
+    if is_access_rule:
+        server.close_if_address_forgeable(scope, test.strict, in_block)
     if line.name in ("return", "rewrite") and _answers(line):
-        return _respond(server, line, scope, test.within(here), is_guard=is_guard)
-    where = possible(all_of([here, test.strict]))
-    if line.name == "rewrite":
+        return _respond(server, line, scope, test.within(in_block), is_guard=is_access_rule)
+
+    where = possible(all_of([in_block, test.strict]))
+    if line.name == "rewrite":  # It changes the path internally.
         paths = _paths_of(server, line)
         target = "".join(line.words[1:2])
         where = possible(all_of([where, paths]))
-        names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
-        if is_per_client(any_of(unknown(name) for name in names if "_" in name), surely=True):
-            server.close(where, Loss(line, PATH_STAYS, is_doubt=True))  # It confines each client.
+        # A new path such as `/home/$remote_user/$1` confines each client to its own part.
+        variable_names = re.findall(r"\$\{?(\w+)", target.partition("?")[0])
+        if is_per_client(
+            any_of(unknown(name) for name in variable_names if "_" in name), surely=True
+        ):
+            server.close(where, Loss(line, PATH_STAYS, is_doubt=True))
+        # nginx now looks for a location, except after `rewrite ... break` inside a location.
         if line.words[2:] != ("break",) or scope.place is None:
             close_if_target_restricted(
                 server, line, target, scope if scope.place else server.scope, where
             )
+        # Later directives see the new path, unless a flag ends the script of a location.
         if not line.words[2:] or scope.place is None:
             server.variables.assign("uri", target.partition("?")[0], test.within(paths))
         if scope is server.scope:
             server.http.notes.loses_route(line, PATH_STAYS)
     if block.name != "if" or (line.name == "break" and certain(test.strict) == test.strict):
-        return False
-    if line.name not in SCRIPT_DIRECTIVES and (loss := loss_of(line)):
-        server.close(where, loss)
-    elif is_guard:
-        server.close(where, Loss(block, REFUSED, not is_per_client(test.strict, surely=True)))
-    elif not (line.name in ADD_HEADERS and _succeeds(block)):  # Its answer has them.
+        return False  # `read_script` converts a `break` whose condition routes can test.
+
+    # The directive is inside an `if`, and is not converted.
+    if line.name not in SCRIPT_DIRECTIVES and (lost_rule := loss_of(line)):
+        server.close(where, lost_rule)
+    elif is_access_rule:
+        is_uncertain = not is_per_client(test.strict, surely=True)
+        server.close(where, Loss(block, REFUSED, is_uncertain))
+    elif not (line.name in ADD_HEADERS and _succeeds(block)):
+        # Headers next to a `return 2xx` need no note, because its fixed response has them.
         _note_lost_if(server, block, line)
     return False
 
 
 def _note_lost_if(server: ServerDraft, block: Directive, line: Directive) -> None:
-    """Note an `if` whose `line` is left out; that is a lost route if it chose what answers."""
+    """Note an `if` whose `line` is left out; as a lost route if that chose what responds."""
     if line.name in _STEERING and not is_error(line):
         server.http.notes.loses_route(block, _UNKNOWN)
     else:
@@ -189,84 +230,115 @@ def _note_lost_if(server: ServerDraft, block: Directive, line: Directive) -> Non
 
 
 def _is_guard(server: ServerDraft, line: Directive, scope: Scope, test: IfCondition) -> bool:
-    """Return whether a line may keep clients out, rather than merely route them."""
-    text = " ".join(scope.blocks[0].words)
-    is_personal = is_per_client(test.strict, surely=True)
-    if scope.blocks[0].name == "if" and _IS_FOR_FILES.match(text) and not is_personal:
-        # A page for maintenance, or a 404 for missing files, restricts nobody.
-        file = text.strip("() ").partition(" ")[2].replace("$document_root", scope.value("root"))
+    """Return whether a directive may keep clients out, rather than merely route them."""
+    condition_text = " ".join(scope.blocks[0].words)
+    tests_client = is_per_client(test.strict, surely=True)
+    if scope.blocks[0].name == "if" and _IS_FOR_FILES.match(condition_text) and not tests_client:
+        # A test of a file is no access rule if it is a 404 for missing static files, or a 503 for
+        # maintenance that is now off.
+        file_path = (
+            condition_text.strip("() ")
+            .partition(" ")[2]
+            .replace("$document_root", scope.value("root"))
+        )
         if not (_answers(line) and refuses(line)) or server.http.is_snippet:
             return False
-        if "!" in text:
+        if "!" in condition_text:
             return line.value != "404" or bool(scope.peek("proxy_pass"))
-        return line.value != "503" or os.path.exists(file)
-    steers = line.name in _STEERING
-    is_kept = _answers(line) and certain(test.routed) == test.routed
-    return steers and (refuses(line) or is_per_client(test.strict) or (is_personal and not is_kept))
+        return line.value != "503" or os.path.exists(file_path)
+
+    chooses_handler = line.name in _STEERING
+    is_converted = _answers(line) and certain(test.routed) == test.routed
+    return chooses_handler and (
+        refuses(line) or is_per_client(test.strict) or (tests_client and not is_converted)
+    )
 
 
 def _respond(
     server: ServerDraft, line: Directive, scope: Scope, test: IfCondition, *, is_guard: bool
 ) -> bool:
-    """Convert a `return`, or a `rewrite` that redirects; see `_read_line`."""
-    names = [word for each in scope.peek("server_name") for word in each.words]
+    """Convert a `return`, or a `rewrite` that redirects, for the requests that meet `test`.
+
+    `is_guard` says whether it may keep clients out. Returns whether it answers all these requests.
+    """
+    names = [word for directive in scope.peek("server_name") for word in directive.words]
     block = scope.blocks[0]
     where = certain(test.routed)
-    around = replace(scope, blocks=scope.blocks[block.name == "if" :])
-    kind = nginx_files.media_type_of(around)
-    # An expression in an `if` would replace the groups of the location.
-    answers = answers_of(
-        line, server.known["scheme"], names, kind=kind, groups=expression_in(block)
+    # This is the scope without the `if`, if the directive is in one.
+    outer_scope = replace(scope, blocks=scope.blocks[1:] if block.name == "if" else scope.blocks)
+    media_type = nginx_files.media_type_of(outer_scope)
+    # Inside an `if`, `$1` is not converted: the `if`'s regex would replace the location's groups.
+    responses = answers_of(
+        line, server.known["scheme"], names, kind=media_type, groups=expression_in(block)
     )
     paths = _paths_of(server, line) if line.name == "rewrite" else ALWAYS
     if line.name == "rewrite" and is_guard and _has_new_path(server):
-        answers = []
-    is_sure = is_error(line) or is_per_client(test.strict, surely=True)
-    is_personal = is_sure or is_per_client(test.strict)
-    if not answers and line.name == "rewrite" and (is_guard or is_for_tls(line)):
-        loss = Loss(line, _NO_ANSWER, is_doubt=not (is_sure or is_for_tls(line)))
-        server.close(possible(all_of([test.routed, paths])), loss)
-    elif not answers:
+        responses = []  # Its routes would test the original path instead of the changed one.
+
+    # If the response cannot be converted, fail closed, or at least keep later routes from
+    # getting the requests of a `return`.
+    is_certain_rule = is_error(line) or is_per_client(test.strict, surely=True)
+    may_restrict = is_certain_rule or is_per_client(test.strict)
+    if not responses and line.name == "rewrite" and (is_guard or is_for_tls(line)):
+        lost_rule = Loss(line, _NO_ANSWER, is_doubt=not (is_certain_rule or is_for_tls(line)))
+        server.close(possible(all_of([test.routed, paths])), lost_rule)
+    elif not responses:
         server.http.notes.loses_route(line, _NO_ANSWER)
-        answers = [(ALWAYS, refusal(NOT_FOUND))] if line.name == "return" else []
-    first = len(server.routes)
+        responses = [(ALWAYS, refusal(NOT_FOUND))] if line.name == "return" else []
+
+    first_index = len(server.routes)
     is_success = line.name == "return" and line.value[:1] == "2"
-    # nginx skips these lines for the methods that `limit_except` restricts.
-    limits = () if is_guard and not is_success else around.blocks[0].all("limit_except")
+    # nginx skips the script for the methods that `limit_except` restricts. A directive that keeps
+    # clients out is applied to all methods nevertheless.
+    limits = () if is_guard and not is_success else outer_scope.blocks[0].all("limit_except")
     methods = all_of(map(free_methods, limits))
-    for there, options in answers:
+    for response_where, options in responses:
         if "answer" in options:
             set_response_fields(server, options, scope)
-        elif "redirect" in options and is_personal and not server.http.is_snippet:
+        elif "redirect" in options and may_restrict and not server.http.is_snippet:
             options["redirect_always"] = True  # Otherwise its target would be served.
         elif is_error(line) and int(line.value) not in (options["refuse"], NO_ANSWER) and where:
             server.http.notes.about(line, f"clients get {options['refuse']} instead")
-        for case in all_of([where, there, methods]):
+        for case in all_of([where, response_where, methods]):
             server.add((case,), options | _loop_option(server, options, case, names), scope)
-    if set(test.strict) != set(where):
-        is_doubt = where == test.routed
-        rest = [
-            e for e in possible(test.strict) if (e,) not in (all_of([(e,), (w,)]) for w in where)
+
+    if set(test.strict) != set(where):  # The routes may not match the same requests as nginx did.
+        is_approximated = where == test.routed
+        # These are the cases that nginx may have matched, and that no route above covers.
+        uncovered = [
+            case
+            for case in possible(test.strict)
+            if (case,) not in (all_of([(case,), (routed,)]) for routed in where)
         ]
-        if is_guard and rest:
-            loss = Loss(block, APPROXIMATE if is_doubt else REFUSED, is_doubt or not is_sure)
-            server.close(possible(all_of([tuple(rest), paths])), loss)
-            if is_success:  # Its approximation may answer clients whom a later rule refused.
-                server.routes.insert(first, server.routes.pop())
-        elif is_doubt:
+        if is_guard and uncovered:
+            lost_rule = Loss(
+                block,
+                APPROXIMATE if is_approximated else REFUSED,
+                is_approximated or not is_certain_rule,
+            )
+            server.close(possible(all_of([tuple(uncovered), paths])), lost_rule)
+            if is_success:
+                # The approximate routes may give a 2xx to clients whom a later rule refused, so
+                # move the refusal in front of them.
+                server.routes.insert(first_index, server.routes.pop())
+        elif is_approximated:
             server.http.notes.about(block, APPROXIMATE)
         else:
             _note_lost_if(server, block, line)
-    return bool(answers) and answers[0][0] == ALWAYS == methods
+    return bool(responses) and responses[0][0] == ALWAYS == methods
 
 
 def _loop_option(
     server: ServerDraft, options: Options, case: Case, names: Sequence[str]
 ) -> Options:
-    """Return the option that keeps requests for a redirect's target from the next route."""
+    """Return `redirect_always` if the requests of `case` may already be at the redirect's target.
+
+    Without that option, such a request would skip the redirect, and go on to the next route.
+    `names` are the names of the server.
+    """
     if "redirect" not in options or server.http.is_snippet:
         return {}
-    # Behind a route for a whole server, there are only other servers.
+    # An empty case stands for the whole server, so test the target against the server's hosts.
     hosts = one_of(host_criterion(host) for name in names for host in host_patterns(name))
     if may_lead_back(options["redirect"], (case,) if case else hosts, server.known["scheme"]):
         return {"redirect_always": True}
@@ -274,9 +346,10 @@ def _loop_option(
 
 
 def _answers(directive: Directive) -> bool:
-    """Return whether a `return` or `rewrite` answers clients, rather than change the path."""
+    """Return whether a `return` or `rewrite` responds to clients, rather than change the path."""
     return directive.name == "return" or redirects(directive)
 
 
 def _succeeds(block: Directive) -> bool:
-    return any(each.value.startswith("2") for each in block.all("return"))
+    """Return whether a block has a `return` with a 2xx status."""
+    return any(directive.value.startswith("2") for directive in block.all("return"))

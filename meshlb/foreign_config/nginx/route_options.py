@@ -17,7 +17,9 @@ from meshlb.foreign_config.routing.limits import ONE_LIMIT, add_limit, by_zone, 
 
 _NOT_THE_PROXY: Final = "has the address of the client, not of the proxy"
 _ANY_SIZE_BYTES: Final = 1 << 40
-"""The largest `max_body`. Without one, a buffered body may have only `node.buffers.body_disk`."""
+"""The largest `max_body`, which stands in for nginx's "no limit". Without a `max_body`, a buffered
+body may be only as large as `node.buffers.body_disk`.
+"""
 
 _BUFFERING: Final = {
     "proxy_request_buffering": "buffer_requests",
@@ -28,7 +30,7 @@ ADD_HEADERS: Final = ("add_header", "more_set_headers")
 
 
 def listener_overrides(server: ServerDraft, scope: Scope) -> Options:
-    """Return the options in which a location differs from its listener."""
+    """Return the route options for tracing and compression that differ from the listener's."""
     options = trace_of(scope, server.listener)
     if "on" in (scope.value("gzip"), scope.value("brotli")) and not server.http.is_snippet:
         options |= {} if "compress" in server.listener.options else {"compress": True}
@@ -36,58 +38,73 @@ def listener_overrides(server: ServerDraft, scope: Scope) -> Options:
 
 
 def set_response_fields(server: ServerDraft, options: Options, scope: Scope) -> None:
-    """Set the header fields of responses that come from no backend."""
+    """Add `expires` and `add_header` to the `options` of a route that has no backend."""
     nginx_files.edit_lifetime(options, scope)
     for name in ADD_HEADERS:
-        for each in _header_directives(scope, name):
-            if instead := header_fields.edit_by_nginx(options, each):
-                server.http.notes.about(each, instead)
-            elif scope.peek("set_real_ip_from") and "$realip_remote_addr" in each.text:
-                server.http.notes.about(each, _NOT_THE_PROXY)
-            elif "files" in options and each.value.lower() in ("etag", "last-modified"):
-                server.http.notes.about(each, "a file keeps its own value of this header")
+        for directive in _header_directives(scope, name):
+            if advice := header_fields.edit_by_nginx(options, directive):
+                server.http.notes.about(directive, advice)
+            elif scope.peek("set_real_ip_from") and "$realip_remote_addr" in directive.text:
+                server.http.notes.about(directive, _NOT_THE_PROXY)
+            elif "files" in options and directive.value.lower() in ("etag", "last-modified"):
+                server.http.notes.about(directive, "a file keeps its own value of this header")
 
 
 def proxy_options(
     server: ServerDraft,
     pool: PoolDraft,
-    chain: Sequence[Scope],
+    location_chain: Sequence[Scope],
     gates: Gates,
     upstream: str,
     module: str,
 ) -> tuple[Options, bool]:
-    """Return the options of a route to `pool`, and whether `Host` is the upstream's name."""
-    scope = chain[-1]
+    """Return the options of a route to `pool`, and whether they set `Host` to the upstream's name.
+
+    Args:
+        location_chain: the locations that the requests go through; the last has the `proxy_pass`.
+        gates: the refusals and logins that apply to these requests.
+        upstream: the host in the URL of the `proxy_pass`.
+        module: the prefix of the directives, `proxy_` or `grpc_`.
+    """
+    scope = location_chain[-1]
     options = {"pool": pool.name, **listener_overrides(server, scope)}
-    if chain[1:]:
-        options |= server.files_before(chain[0])
-    tells_host = _set_upstream_host(server, scope, options, upstream, module)
+    if location_chain[1:]:
+        # The first location may try static files before it passes a request on.
+        options |= server.files_before(location_chain[0])
+    sends_upstream_host = _set_upstream_host(server, scope, options, upstream, module)
     _read_timeouts(server, scope, pool, module)
-    set_limits(server, options, *chain)
+    set_limits(server, options, *location_chain)
     if module == "proxy_":
         _note_defaults(server, scope, pool)
         _set_buffering(server, scope, options)
-    logins = {option: gate[option] for _, gate in gates for option in gate}
-    _edit_headers(server, scope, options, upstream, module, logins)
+
+    access_options = {option: access[option] for _, access in gates for option in access}
+    _edit_headers(server, scope, options, upstream, module, access_options)
     if any(scope.blocks[0].all("error_page")) and (pages := server.pages_for(scope)):
         options["error_pages"] = pages
-    return options, tells_host
+    return options, sends_upstream_host
 
 
 def _note_defaults(server: ServerDraft, scope: Scope, pool: PoolDraft) -> None:
     """Record the defaults of nginx that are in force for a location, and differ in meshlb."""
-    for default, instead in defaults.OF_NGINX.items():
+    for default, advice in defaults.OF_NGINX.items():
         name = default.partition(" ")[0]
-        if name == "proxy_hide_header":
-            is_set = any(each.value == "Server" for each in scope.group("proxy_pass_header"))
+        if name == "proxy_hide_header":  # It is `proxy_pass_header` that overrides this default.
+            is_set = any(
+                directive.value == "Server" for directive in scope.group("proxy_pass_header")
+            )
         else:
             is_set = bool(scope.peek(name))
+        # Trying the next backend makes a difference only if there are several.
         if not is_set and (name != "proxy_next_upstream" or pool.backends[1:]):
-            server.http.defaults[default] = instead
+            server.http.defaults[default] = advice
 
 
 def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
-    """Buffer what nginx buffers. A snippet gets only the options that it sets itself."""
+    """Buffer requests and responses as nginx does, which is by default.
+
+    An Ingress snippet gets only the options that it sets itself.
+    """
     for name, option in _BUFFERING.items():
         directive = scope.last(name)
         if directive is not None or not server.http.is_snippet:
@@ -98,75 +115,104 @@ def _set_buffering(server: ServerDraft, scope: Scope, options: Options) -> None:
         options["max_body"] = _ANY_SIZE_BYTES
 
 
-def set_limits(server: ServerDraft, options: Options, *chain: Scope) -> None:
-    """Limit how many requests of each client are passed on, and how large they may be."""
-    sizes = [bytes_of(each.value("client_max_body_size")) for each in chain]
+def set_limits(server: ServerDraft, options: Options, *location_chain: Scope) -> None:
+    """Convert `client_max_body_size` and `limit_req` of the locations in `location_chain`."""
+    sizes = [bytes_of(location.value("client_max_body_size")) for location in location_chain]
     if any(sizes):
         options["max_body"] = min(filter(None, sizes))
-    # nginx applies only the limits of the first location that has any.
-    scope = next((each for each in chain if each.peek("limit_req")), chain[0])
-    for each in chain:
-        each.group("limit_req")
-        each.last("limit_req_dry_run")
-    for directive in () if scope.value("limit_req_dry_run") == "on" else scope.group("limit_req"):
+
+    # nginx applies only the rate limits of the first location that has any.
+    scope = next(
+        (location for location in location_chain if location.peek("limit_req")), location_chain[0]
+    )
+    for location in location_chain:  # Mark them as used in all locations.
+        location.group("limit_req")
+        location.last("limit_req_dry_run")
+    rate_limits = () if scope.value("limit_req_dry_run") == "on" else scope.group("limit_req")
+    for directive in rate_limits:
         limit = by_zone(directive, server.http.zones)
-        if instead := ONE_LIMIT if limit is None else add_limit(options, limit):
-            server.http.notes.about(directive, instead)
+        advice = ONE_LIMIT if limit is None else add_limit(options, limit)
+        if advice:
+            server.http.notes.about(directive, advice)
         elif not scope.peek("limit_req_status"):
             server.http.defaults["limit_req_status 503"] = "clients over a `limit_req` get 429"
 
 
 def _read_timeouts(server: ServerDraft, scope: Scope, pool: PoolDraft, module: str) -> None:
+    """Raise the timeouts of `pool`, and the listener's idle timeouts, to those of a location."""
     server.timeouts.read(scope, pool.name, module)
-    fields = {each.value.lower() for each in scope.group(f"{module}set_header")}
+    header_names = {directive.value.lower() for directive in scope.group(f"{module}set_header")}
     for name in ("read_timeout", "send_timeout"):
         if (seconds := seconds_of(scope.value(f"{module}{name}"))) is not None:
-            server.listener.wait_for_client(seconds, only_tunnels="upgrade" in fields)
+            # A location that passes `Upgrade` on has long timeouts for the sake of its WebSockets.
+            server.listener.wait_for_client(seconds, only_tunnels="upgrade" in header_names)
 
 
 def _edit_headers(
-    server: ServerDraft, scope: Scope, options: Options, upstream: str, module: str, logins: Options
+    server: ServerDraft,
+    scope: Scope,
+    options: Options,
+    upstream: str,
+    module: str,
+    access_options: Options,
 ) -> None:
-    known = {
+    """Convert the directives that set or remove headers, for a route to a backend.
+
+    `access_options` has the options of all refusals and logins of the route.
+    """
+    known_variables = {
         **server.variables.constants(),
         "proxy_host": upstream,
-        **({"remote_user": "{user}"} if "users_file" in logins else {}),
+        **({"remote_user": "{user}"} if "users_file" in access_options else {}),
     }
-    if any(each.value == "off" for each in scope.peek(f"{module}pass_request_headers")):
+    if any(directive.value == "off" for directive in scope.peek(f"{module}pass_request_headers")):
         for name in ("Authorization", "Cookie"):
             header_fields.edit(options, "remove_request", name)
-    copied = logins.get("auth", {}).get("fields", ())
-    by_login = [each for each, name in granted(scope) if name in copied]
-    is_believed = server.listener.options.keys() & {"trusted_proxies", "proxy_protocol"}
+
+    auth_fields = access_options.get("auth", {}).get("fields", ())
+    auth_directives = [directive for directive, name in granted(scope) if name in auth_fields]
+    trusts_proxy = server.listener.options.keys() & {"trusted_proxies", "proxy_protocol"}
     nginx_files.edit_lifetime(options, scope)
-    others = "proxy_" if module == "grpc_" else "grpc_"
+    other_module = "proxy_" if module == "grpc_" else "grpc_"
     for name in header_fields.BY_NGINX:
-        for each in () if name.startswith(others) else _header_directives(scope, name):
-            if each in by_login or ("auth" in logins and passes_cookie(scope, each)):
-                continue
-            instead = header_fields.edit_by_nginx(options, each, known)
-            if instead and not (is_believed and instead == header_fields.TRUST):
-                server.http.notes.about(each, instead, exposes=instead == header_fields.FORGED)
-            elif is_believed and "$realip_remote_addr" in each.text:
-                server.http.notes.about(each, _NOT_THE_PROXY)
+        if name.startswith(other_module):
+            continue
+        for directive in _header_directives(scope, name):
+            if directive in auth_directives or (
+                "auth" in access_options and passes_cookie(scope, directive)
+            ):
+                continue  # The route's `auth` already passes this header on.
+            advice = header_fields.edit_by_nginx(options, directive, known_variables)
+            # The advice to trust the proxy in front is needless if the listener already does.
+            if advice and not (trusts_proxy and advice == header_fields.TRUST):
+                server.http.notes.about(directive, advice, exposes=advice == header_fields.FORGED)
+            elif trusts_proxy and "$realip_remote_addr" in directive.text:
+                server.http.notes.about(directive, _NOT_THE_PROXY)
 
 
 def _set_upstream_host(
     server: ServerDraft, scope: Scope, options: Options, upstream: str, module: str
 ) -> bool:
-    """Set `Host` to the upstream's name unless a directive sets it; return whether it did."""
-    directives = [each.value.lower() for each in scope.group(f"{module}set_header")]
-    is_site = upstream not in server.http.upstreams and re.search(r"\.[A-Za-z]", upstream)
-    if "host" in directives or (module == "grpc_" and not is_site):
+    """Set `Host` to the upstream's name, as nginx does by default; return whether it was set.
+
+    It is not set if a directive sets it, nor for a gRPC backend that has no domain name.
+    """
+    header_names = [directive.value.lower() for directive in scope.group(f"{module}set_header")]
+    is_domain_name = upstream not in server.http.upstreams and re.search(r"\.[A-Za-z]", upstream)
+    if "host" in header_names or (module == "grpc_" and not is_domain_name):
         return False
     host = "localhost" if upstream.startswith("unix:") else upstream
     return header_fields.edit(options, "set_request", "Host", host)
 
 
 def _header_directives(scope: Scope, name: str) -> Sequence[Directive]:
-    """Return the `name` directives in force; `add_header_inherit merge` adds all outer blocks'."""
-    inherits = scope.value("add_header_inherit") if name == "add_header" else ""
-    scope.group(name)
-    if inherits == "merge" or name.startswith("more_"):
-        return [each for block in reversed(scope.blocks) for each in block.all(name)]
-    return tuple(scope.blocks[0].all(name)) if inherits == "off" else scope.group(name)
+    """Return the header directives called `name` that are in force.
+
+    Usually a block inherits them only if it has none itself. But the `more_*` directives, and
+    `add_header` with `add_header_inherit merge`, add up over all enclosing blocks.
+    """
+    inherit_mode = scope.value("add_header_inherit") if name == "add_header" else ""
+    scope.group(name)  # This only marks them as used.
+    if inherit_mode == "merge" or name.startswith("more_"):
+        return [directive for block in reversed(scope.blocks) for directive in block.all(name)]
+    return tuple(scope.blocks[0].all(name)) if inherit_mode == "off" else scope.group(name)

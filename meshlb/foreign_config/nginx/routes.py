@@ -2,10 +2,13 @@
 
 Requests are followed in nginx's order:
 
-1. the script of the server (`rewrite_script`);
-2. the choice of a location (`locations`), and its script;
-3. its access rules (`server_draft`, which also defines *loss*, *doubt* and *close*);
+1. the server's script, that is, its `if`, `set`, `rewrite` and `return` (`rewrite_script`);
+2. the choice of a location (`locations`), and the script of that location;
+3. its access rules (`server_draft`);
 4. its handler: files, a backend (`proxy_pass`), or another location (`internal_redirects`).
+
+What cannot be converted becomes a note for the user. If it may have been an access rule, the import
+also fails closed, by refusing the requests that the rule covered.
 """
 
 import re
@@ -60,167 +63,216 @@ _DOT_SEGMENTS: Final = one_of([Criterion("path_regex", DOT_SEGMENT)])
 def read_routes(server: ServerDraft) -> Sequence[RouteDraft]:
     """Return the routes of a server, of which the first match is in force, and add notes."""
     for scope in (server.scope, *all_within(server.scope)):
-        # Inner locations do not inherit these, and `_read_handler` or `read_script` judges each.
+        # Mark these as used. Inner locations do not inherit them, and `_read_handler` or
+        # `read_script` converts or notes each one.
         scope.own(*SCRIPT_DIRECTIVES, *_STATUS_PAGES, *nginx_files.RUN, "proxy_pass", "grpc_pass")
         scope.own("health_check", "limit_except", "try_files")
         if scope.own("if", "return", "rewrite", "try_files"):
-            for each in scope.own("limit_except"):
-                server.http.notes.about(each, _ALL_METHODS)
-        is_trusting = "trusted_proxies" in server.listener.options and scope.peek(
+            for directive in scope.own("limit_except"):
+                server.http.notes.about(directive, _ALL_METHODS)
+        trusts_proxies = "trusted_proxies" in server.listener.options and scope.peek(
             "set_real_ip_from"
         )
-        if is_trusting and scope.value("real_ip_recursive") != "on":
+        if trusts_proxies and scope.value("real_ip_recursive") != "on":
             server.http.defaults["real_ip_recursive off"] = _RECURSIVE
         if scope.blocks[0].last("internal"):
             _note_internal(server, scope.blocks[0])
-    for each in server.scope.group("alias"):
-        server.http.notes.about(each, "move it into a location, as nginx demands")
+    for directive in server.scope.group("alias"):
+        server.http.notes.about(directive, "move it into a location, as nginx demands")
+
+    # Access rules that were lost in the TLS handshake concern all requests of the server.
     server.close_losses(ALWAYS, 0)
     _refuse_dot_segments(server)
-    if read_script(server, server.scope, ALWAYS):
+
+    answers_all = read_script(server, server.scope, ALWAYS)
+    if answers_all:
+        # No request reaches the access phase, so lost rules get a note, but refuse nobody.
         server.note_unused(server.scope)
         server.close_losses(NEVER, 0)
     else:
-        of_server = server.variables
+        # Each location starts with the variables as the server's script has left them.
+        server_variables = server.variables
         for rule in server.rules:
-            hidden = hidden_addresses(rule.scope, server.listener.options)
-            server.variables, server.features = of_server.branch(hidden), set()
+            differing = hidden_addresses(rule.scope, server.listener.options)
+            server.variables = server_variables.branch(differing)
+            server.features = set()
             _read_location(server, rule)
     server.drop_needless_closings(0)
     return server.routes
 
 
 def _refuse_dot_segments(server: ServerDraft) -> None:
-    """Refuse `..` if access depends on the raw path, as a route tests only one reading."""
+    """Refuse paths with `..` if an access rule may read the raw path in `$request_uri`.
+
+    nginx has both the raw and the normalised path, but a route tests only one reading of it.
+    """
     scopes = () if server.http.is_snippet else (server.scope, *all_within(server.scope))
-    lines = [line for scope in scopes for line in scope.blocks[0].all("if", "set")]
+    script = [parent for scope in scopes for parent in scope.blocks[0].all("if", "set")]
     decides_access = any(
-        each.name == "break" or each.value.startswith(("4", "5")) or names_login(each.text)
-        for line in lines
-        for each in line.all("break", "return", "rewrite")
+        action.name == "break" or action.value.startswith(("4", "5")) or names_login(action.text)
+        for parent in script
+        for action in parent.all("break", "return", "rewrite")
     )
-    if decides_access and server.variables.may_read_raw_path(lines):
+    if decides_access and server.variables.may_read_raw_path(script):
         server.http.defaults.update(NO_DOT_SEGMENTS)
         server.add(_DOT_SEGMENTS, refusal(403), server.scope)
 
 
 def _read_location(server: ServerDraft, rule: LocationRule) -> None:
+    """Add the routes and the notes for the requests of one location."""
     scope = rule.scope
-    here = rule.where
-    first = len(server.routes)
-    if not certain(here):
+    in_location = rule.where
+    first_index = len(server.routes)
+    if not certain(in_location):
+        # Routes cannot express the location's regex, so later locations get its requests. That
+        # is acceptable only if it lets nobody bypass an access rule.
         if scope.peek("internal") or has_stricter_rules(
-            server, [scope], possible(here), after=rule
+            server, [scope], possible(in_location), after=rule
         ):
-            is_sure = scope.peek("internal") or restrictions(scope, surely=True)
-            server.close(possible(here), Loss(scope.blocks[0], PATTERN_REFUSED, not is_sure))
+            is_certain = scope.peek("internal") or restrictions(scope, surely=True)
+            lost_rule = Loss(scope.blocks[0], PATTERN_REFUSED, is_doubt=not is_certain)
+            server.close(possible(in_location), lost_rule)
         else:
             server.http.notes.loses_route(scope.blocks[0], _ONLY_PATTERNS)
         return
-    chain = [scope]
-    own = first
+
+    location_chain = [scope]
+    refusal_index = first_index  # Where the refusals for lost access rules will be inserted.
+    # The server gets the requests that match no location, and its script has been read already.
+    is_server_itself = scope.place is server.scope.blocks[0]
     if scope.last("internal"):
-        server.add(here, refusal(NOT_FOUND), scope)
+        server.add(in_location, refusal(NOT_FOUND), scope)
     elif rule.folder:
-        server.add(here, {"redirect": f"{rule.folder}/{{query}}", "redirect_status": 301}, scope)
+        server.add(
+            in_location, {"redirect": f"{rule.folder}/{{query}}", "redirect_status": 301}, scope
+        )
         return
-    elif scope.place is server.scope.blocks[0] or not read_script(server, scope, here):
-        own = len(server.routes)
-        _read_handler(server, here, chain)
+    elif is_server_itself or not read_script(server, scope, in_location):
+        refusal_index = len(server.routes)
+        _read_handler(server, in_location, location_chain)
     else:
-        own = len(server.routes)  # nginx answers before it checks access.
-    server.note_unused(chain[-1])
+        # The script answers all requests, and nginx runs it before it checks access.
+        refusal_index = len(server.routes)
+    server.note_unused(location_chain[-1])
+    # The features are those of the last location, which serves the requests.
     server.features.clear()
-    for each in chain[:-1]:
-        server.note_unused(each)
-    server.close_losses(here, own)
-    server.drop_needless_closings(first)
+    for earlier_scope in location_chain[:-1]:
+        server.note_unused(earlier_scope)
+    server.close_losses(in_location, refusal_index)
+    server.drop_needless_closings(first_index)
 
 
 def _advice_on_files(server: ServerDraft) -> str:
     return _OF_THE_CONTROLLER if server.http.is_snippet else _STATIC
 
 
-def _serve_files(server: ServerDraft, scope: Scope, here: Condition) -> bool:
-    """Add the route to the files of a location; return whether it has files."""
+def _serve_files(server: ServerDraft, scope: Scope, in_location: Condition) -> bool:
+    """Add the routes to the static files of a location; return False if it serves none."""
+    # A snippet may not name files. And a location with an unconvertible regex may have protected
+    # some of the files.
     if server.http.is_snippet or server.has_unknown_paths:
         return False
     options = nginx_files.files_for(scope)
     if options is None:
         return False
-    if gates := server.restrict_access(here, scope):
+    if branches := server.restrict_access(in_location, scope):
         server.features |= {"admission", "files"}
-        follow_fallback_and_index(server, scope, here, options)
+        follow_fallback_and_index(server, scope, in_location, options)
         set_response_fields(server, options, scope)
         set_limits(server, options, scope)
-        server.add_admitted(here, options | listener_overrides(server, scope), gates, scope)
+        server.add_admitted(
+            in_location, options | listener_overrides(server, scope), branches, scope
+        )
     return True
 
 
-def _read_handler(server: ServerDraft, here: Condition, chain: list[Scope]) -> None:
-    """Convert a location's handler; `chain` has that location, and gets those after it."""
-    scope, moved = chain[0], None
-    if refused(scope.peek("allow", "deny")) == ALWAYS and not server.restrict_access(here, scope):
+def _read_handler(server: ServerDraft, in_location: Condition, location_chain: list[Scope]) -> None:
+    """Convert what serves a location's requests: files, a backend, or another location.
+
+    `location_chain` starts with only that location. Each location to which it passes the requests
+    on is appended.
+    """
+    scope = location_chain[0]
+    path_changed_by = None
+    if refused(scope.peek("allow", "deny")) == ALWAYS and not server.restrict_access(
+        in_location, scope
+    ):
+        return  # Everybody is refused, so the handler does not matter.
+    if fallback_of(server, scope) is None and _serve_files(server, scope, in_location):
         return
-    if fallback_of(server, scope) is None and _serve_files(server, scope, here):
-        return
+
+    # Follow `try_files` and `error_page 404` from location to location, until one has a backend.
     for _ in range(INTERNAL_REDIRECTS_MAX):
-        passed = scope.blocks[0].last("proxy_pass") or scope.blocks[0].last("grpc_pass")
-        if passed is not None:
-            read_proxy_pass(server, here, passed, chain, moved)
+        pass_directive = scope.blocks[0].last("proxy_pass") or scope.blocks[0].last("grpc_pass")
+        if pass_directive is not None:
+            read_proxy_pass(server, in_location, pass_directive, location_chain, path_changed_by)
             return
-        found = fallback_of(server, scope)
-        if found is None:
+        fallback = fallback_of(server, scope)
+        if fallback is None:
             _note_unserved(server, scope)
             break
-        files, scope = found
-        if (target := files.words[-1]).startswith("/"):
-            moved = files
-            close_if_server_refuses(server, files, target, here)
-            if "$" in (path := re.split(r"\?|\$is_args", target)[0]) or server.has_unknown_paths:
-                close_if_target_restricted(server, files, target, scope, here)
+
+        fallback_directive, scope = fallback
+        target = fallback_directive.words[-1]
+        if target.startswith("/"):  # Unlike a named location, this changes the request's path.
+            path_changed_by = fallback_directive
+            close_if_server_refuses(server, fallback_directive, target, in_location)
+            path = re.split(r"\?|\$is_args", target)[0]
+            if "$" in path or server.has_unknown_paths:
+                # Another location than `scope` may get the request.
+                close_if_target_restricted(server, fallback_directive, target, scope, in_location)
             server.variables.assign("uri", path, EVERYBODY)
-        is_answered = _read_script_behind(server, chain, scope, here)
-        if is_answered or not server.files_before(chain[0]):
-            instead = f"{_advice_on_files(server)}. For now, all requests go to {target}"
-            server.http.notes.loses_route(files, instead)
-        elif restrictions(scope) - restrictions(chain[0]):
-            server.http.notes.about(files, f"the access rules of {target} apply to the files too")
-        chain.append(scope)
-        if is_answered:
+
+        answers_all = _read_script_behind(server, location_chain, scope, in_location)
+        if answers_all or not server.files_before(location_chain[0]):
+            advice = f"{_advice_on_files(server)}. For now, all requests go to {target}"
+            server.http.notes.loses_route(fallback_directive, advice)
+        elif restrictions(scope) - restrictions(location_chain[0]):
+            server.http.notes.about(
+                fallback_directive, f"the access rules of {target} apply to the files too"
+            )
+        location_chain.append(scope)
+        if answers_all:
             return
-    server.add(here, refusal(NOT_FOUND), chain[0])
+    server.add(in_location, refusal(NOT_FOUND), location_chain[0])
 
 
 def _read_script_behind(
-    server: ServerDraft, chain: Sequence[Scope], scope: Scope, here: Condition
+    server: ServerDraft, location_chain: Sequence[Scope], scope: Scope, in_location: Condition
 ) -> bool:
-    """Do as `read_script`, for clients that have passed the access rules of `chain`."""
-    first = len(server.routes)
-    is_answered = read_script(server, scope, here)
-    answers, server.routes[first:] = server.routes[first:], []
-    gates = server.restrict_access(here, *chain) if answers else ()
-    for each in answers:
-        if each.loss or "refuse" in each.options:
-            server.routes.append(each)
+    """Convert the script of the fallback location `scope`; return whether it answers everything.
+
+    Unlike with `read_script`, clients have to pass the access rules of `location_chain` first.
+    """
+    first_index = len(server.routes)
+    answers_all = read_script(server, scope, in_location)
+
+    # Take the script's routes out again, and put them back behind the access rules.
+    script_routes = server.routes[first_index:]
+    server.routes[first_index:] = []
+    branches = server.restrict_access(in_location, *location_chain) if script_routes else ()
+    for route in script_routes:
+        if route.loss or "refuse" in route.options:
+            server.routes.append(route)
         else:
-            server.add_admitted(each.where, each.options, gates, scope)
-    return is_answered
+            server.add_admitted(route.where, route.options, branches, scope)
+    return answers_all
 
 
 def _note_unserved(server: ServerDraft, scope: Scope) -> None:
     """Add a note on a location that meshlb cannot serve, such as one with `fastcgi_pass`."""
     location = scope.blocks[0]
-    for each in location.all(*nginx_files.RUN):
-        instead = (
+    for handler in location.all(*nginx_files.RUN):
+        advice = (
             "backends must speak HTTP: keep a web server in front of this application, and "
             "add it as the backend"
         )
-        server.http.notes.loses_route(each, instead)
-        return
-    errors = {each.words[-1] for each in server.scope.peek("error_page") if each.words}
-    if (status := next(location.all(*_STATUS_PAGES), None)) is not None:
-        server.http.notes.add(location.place, status.name, DASHBOARD)
+        server.http.notes.loses_route(handler, advice)
+        return  # One note is enough.
+
+    error_page_paths = {page.words[-1] for page in server.scope.peek("error_page") if page.words}
+    if (status_page := next(location.all(*_STATUS_PAGES), None)) is not None:
+        server.http.notes.add(location.place, status_page.name, DASHBOARD)
     elif location is server.scope.blocks[0]:
         if location.last("root") and not server.routes:
             server.http.notes.add(
@@ -228,18 +280,23 @@ def _note_unserved(server: ServerDraft, scope: Scope) -> None:
             )
     elif server.http.is_snippet and not any(map(scope.peek, ("root", "alias", "try_files"))):
         return  # ingress-nginx has no files of its own, so it responds with 404 too.
-    elif "".join(location.words[-1:]) not in errors:
+    elif "".join(location.words[-1:]) not in error_page_paths:
         server.http.notes.loses_route(location, _advice_on_files(server))
 
 
 def _note_internal(server: ServerDraft, location: Directive) -> None:
     """Add a note on a location that applications use through X-Accel-Redirect."""
     path = "".join(location.words[-1:])
-    errors = {each.words[-1] for each in server.scope.peek("error_page") if each.words}
-    logins = {
-        each.value
-        for scope in (server.scope, *all_within(server.scope))
-        for each in scope.blocks[0].all("auth_request", "mirror")
+    # Internal locations for error pages and for subrequests have another purpose.
+    error_page_paths = {
+        directive.words[-1] for directive in server.scope.peek("error_page") if directive.words
     }
-    if path not in errors | logins and any(location.all("alias", "root", "proxy_pass")):
+    subrequest_paths = {
+        directive.value
+        for scope in (server.scope, *all_within(server.scope))
+        for directive in scope.blocks[0].all("auth_request", "mirror")
+    }
+    if path not in error_page_paths | subrequest_paths and any(
+        location.all("alias", "root", "proxy_pass")
+    ):
         server.http.notes.add(location.place, f"{location.text}, internal", ROUTE_LOST + _ACCEL)

@@ -1,13 +1,18 @@
 """Collects the routes of one nginx server, and keeps a lost access rule from letting clients in.
 
-A *loss* is a directive that may have refused clients, and has no exact counterpart, such as
-`access_by_lua` in `location /admin`. The import then *closes* that place: a route refuses all
-requests for `/admin` until the operator has replaced the rule. A loss is only a *doubt* if the
-directive is merely unknown, or differs only for unusual requests; a running Ingress controller
-closes nothing for a doubt. A *gate* is a refusal or a login, with the requests that it applies to.
+An access rule is lost if it may have refused clients, and has no exact counterpart in meshlb, such
+as `access_by_lua` in `location /admin`. The import then fails closed: a route refuses all requests
+for `/admin` until the operator has replaced the rule. A lost rule is marked as uncertain if the
+directive is merely unknown, or if its conversion differs only for unusual requests. A running
+Ingress controller refuses nobody for an uncertain rule.
 
-In all modules that fill a `ServerDraft`, `here` is the condition for the requests that reach the
-location being read, and `chain` has that location and those to which it passes them on.
+The same code converts snippets, the pieces of nginx configuration in the annotations of a
+Kubernetes Ingress. A node reads those while it serves, so they get tighter limits, and no access to
+files.
+
+In the modules that fill a `ServerDraft`, `in_location` is the condition for the requests that reach
+the location being converted. `location_chain` has that location, followed by those to which it
+passes these requests on, as with `try_files $uri @app`.
 """
 
 import copy
@@ -47,7 +52,9 @@ from meshlb.foreign_config.source import SourceLine
 from meshlb.records import dataclass
 
 SNIPPET_STEPS_MAX: Final = 30_000
-"""How often a snippet's lines are compared with its locations. Beyond that it is too large."""
+"""The most steps, such as comparing a directive with a location, that are spent on one Ingress
+snippet. A snippet that needs more is too large.
+"""
 
 _FORGEABLE_ADDRESS: Final = (
     "meshlb also reads `Forwarded`, and skips all `trusted_proxies` in X-Forwarded-For, so "
@@ -55,6 +62,7 @@ _FORGEABLE_ADDRESS: Final = (
     "replace both"
 )
 EVERYBODY: Final = IfCondition(ALWAYS, ALWAYS)
+"""The condition of a directive that is not inside an `if`."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -62,8 +70,9 @@ class RouteDraft:
     """One route of a server: `options` apply if `where` matches and no earlier route does.
 
     Attributes:
-        place: the line from which it comes, with the `comment` above it.
-        loss: the lost access rule, if the route only closes its place.
+        place: the line of the nginx file from which the route comes.
+        comment: the comment above that line, or above a location around it.
+        loss: a lost access rule, if the route only refuses the requests that this rule covered.
     """
 
     where: Condition
@@ -83,39 +92,48 @@ class ServerDraft:
     timeouts: PoolTimeouts
     routes: list[RouteDraft] = field(default_factory=list)
     named: Mapping[str, Scope] = field(init=False)
+    """The locations with a name such as `@app`, by that name."""
     locations: Locations = field(init=False)
     pages: Options = field(init=False)
-    """The pages for errors, by status."""
+    """The server's error pages, by status."""
     rules: Sequence[LocationRule] = field(init=False)
+    """The requests that each location gets, in the order in which nginx tries the locations."""
     steps: int = 0
+    """The work done so far; see `SNIPPET_STEPS_MAX`."""
     has_unknown_paths: bool = field(init=False)
+    """Whether a location has a regular expression that routes cannot express."""
     variables: Variables = field(init=False)
-    """The variables at the point that is being read."""
+    """The values of nginx's variables at the directive that is being converted."""
     features: set[str] = field(default_factory=set)
-    """What the location that is being read does, for `left_over`."""
+    """The features that the current location uses, such as `files`; see `left_over`."""
 
     def __post_init__(self) -> None:
         self.named = named(self.scope)
         self.locations = locations_of(self.scope)
         self.pages = self.pages_for(self.scope)
-        self.rules = [each for each in self.locations.rules() if each.where]
+
+        self.rules = [rule for rule in self.locations.rules() if rule.where]
         if "/" not in self.locations.prefixes:
-            rest = replace(self.scope, place=self.scope.blocks[0])
-            self.rules = [*self.rules, LocationRule(ALWAYS, rest)]
-        self.has_unknown_paths = not all(certain(each.where) for each in self.rules)
-        hidden = hidden_addresses(self.scope, self.listener.options)
-        work = SNIPPET_WORK_MAX if self.http.is_snippet else WORK_MAX
-        written = self.http.written.union(written_in(self.scope.blocks[0]))
-        self.variables = Variables(self.scope.blocks[-1], self.known, hidden, work, written)
+            # The `server` block itself handles the requests that match no location.
+            default_scope = replace(self.scope, place=self.scope.blocks[0])
+            self.rules = [*self.rules, LocationRule(ALWAYS, default_scope)]
+        self.has_unknown_paths = not all(certain(rule.where) for rule in self.rules)
+
+        differing = hidden_addresses(self.scope, self.listener.options)
+        work_budget = SNIPPET_WORK_MAX if self.http.is_snippet else WORK_MAX
+        overwritten = self.http.written.union(written_in(self.scope.blocks[0]))
+        self.variables = Variables(
+            self.scope.blocks[-1], self.known, differing, work_budget, overwritten
+        )
 
     @property
     def known(self) -> Mapping[str, str]:
         """Variables that have the same value for all requests of the server at the listener."""
-        known = known_at(self.listener.bind.port, has_tls="tls" in self.listener.options)
-        name = next((each.value for each in self.scope.peek("server_name")), "")
+        constants = known_at(self.listener.bind.port, has_tls="tls" in self.listener.options)
+        name = next((directive.value for directive in self.scope.peek("server_name")), "")
         if not self.http.is_snippet:
-            known["server_name"] = name.lower().removeprefix(".")
-        return known
+            constants["server_name"] = name.lower().removeprefix(".")
+        return constants
 
     def count_steps(self, steps: int) -> None:
         """Count work, and raise `TooManyCasesError` if a snippet needs too much."""
@@ -124,81 +142,112 @@ class ServerDraft:
             raise TooManyCasesError
 
     def note_unused(self, scope: Scope) -> None:
-        """Add a note or a loss for each directive of `scope` that nothing has converted."""
+        """Note each unconverted directive of `scope`, or record it as a lost access rule."""
         self.count_steps(sum(1 for _ in scope.unused()))
-        for each in scope.peek("error_page"):
-            is_page = not self.http.is_snippet and nginx_files.page_of(each, scope)
-            if is_page or leads_to_sign_in(scope, each):
-                scope.usage.mark(each)
-        does = self.features | (self.listener.options.keys() & {"tls", "tracing"})
-        if self.http.is_snippet:  # Its host may have both.
-            does |= {"client_ca", "tls"}
+        # These two kinds of `error_page` are converted elsewhere, but not marked there.
+        for error_page in scope.peek("error_page"):
+            sends_file = not self.http.is_snippet and nginx_files.page_of(error_page, scope)
+            if sends_file or leads_to_sign_in(scope, error_page):
+                scope.usage.mark(error_page)
+
+        features = self.features | (self.listener.options.keys() & {"tls", "tracing"})
+        if self.http.is_snippet:  # The Ingress's host may use TLS and client certificates.
+            features |= {"client_ca", "tls"}
         elif (
-            "tls" in does
+            "tls" in features
             and self.features
             and scope.value("ssl_verify_client") in ("on", "optional")
         ):
-            does.add("client_ca")
-        self.http.losses += left_over(scope, does, self.http.notes)
+            features.add("client_ca")
+        self.http.losses += left_over(scope, features, self.http.notes)
 
-    def close(self, where: Condition, loss: Loss) -> None:
-        """Close `where` for the requests that no route so far has taken."""
-        self.routes.append(RouteDraft(where, {}, loss.line.place, loss=loss))
+    def close(self, where: Condition, lost_rule: Loss) -> None:
+        """Refuse the requests that meet `where` and match no earlier route, for a lost rule."""
+        self.routes.append(RouteDraft(where, {}, lost_rule.line.place, loss=lost_rule))
 
-    def close_losses(self, here: Condition, position: int) -> None:
-        """Close the place that has been read, whose routes begin at `position`."""
-        self.routes[position:position] = [
-            RouteDraft(all_of([here, each.where]), {}, each.line.place, loss=each)
-            for each in self.http.losses
+    def close_losses(self, in_location: Condition, index: int) -> None:
+        """Insert a refusing route at `index` for each pending lost access rule.
+
+        The rules are those that `http.losses` has collected for the block that was just converted.
+        `in_location` is the condition for the requests of that block.
+        """
+        self.routes[index:index] = [
+            RouteDraft(
+                all_of([in_location, lost_rule.where]), {}, lost_rule.line.place, loss=lost_rule
+            )
+            for lost_rule in self.http.losses
         ]
         self.http.losses.clear()
 
-    def drop_needless_closings(self, first: int) -> None:
-        """Leave only the note of each loss from `first` on after which nobody gets in anyway."""
-        for position in reversed(range(first, len(self.routes))):
-            route = self.routes[position]
+    def drop_needless_closings(self, first_index: int) -> None:
+        """Disable each refusal for a lost rule if no later route lets clients in anyway.
+
+        Only the routes from `first_index` on are considered. A disabled refusal matches no request,
+        but the user still gets the note about its rule.
+        """
+        for index in reversed(range(first_index, len(self.routes))):
+            route = self.routes[index]
             if route.loss is not None:
-                self.routes[position] = replace(route, where=NEVER)
+                self.routes[index] = replace(route, where=NEVER)
             elif route.options.keys().isdisjoint(("refuse", "redirect")):
                 return
 
-    def close_if_address_forgeable(self, scope: Scope, tested: Condition, here: Condition) -> None:
-        """If an access rule tests the address, close `here` for clients that may choose theirs."""
-        if any(each.option == "from" for case in tested for each in case):
-            chosen = one_of(chosen_addresses(scope, self.listener.options))
-            for line in (scope.peek("set_real_ip_from") or self.scope.blocks)[:1] if chosen else ():
-                self.close(all_of([here, chosen]), Loss(line, _FORGEABLE_ADDRESS, is_doubt=True))
+    def close_if_address_forgeable(
+        self, scope: Scope, rule_condition: Condition, in_location: Condition
+    ) -> None:
+        """Refuse requests that could forge the client's address, if an access rule tests it.
+
+        Only requests that meet `in_location` are refused.
+        """
+        if any(criterion.option == "from" for case in rule_condition for criterion in case):
+            forgeable = one_of(chosen_addresses(scope, self.listener.options))
+            if forgeable:
+                # The note points to `set_real_ip_from`, or without one to the block.
+                for directive in (scope.peek("set_real_ip_from") or self.scope.blocks)[:1]:
+                    lost_rule = Loss(directive, _FORGEABLE_ADDRESS, is_doubt=True)
+                    self.close(all_of([in_location, forgeable]), lost_rule)
 
     def pages_for(self, scope: Scope) -> Options:
-        """Return the error pages of `scope`, by status; a snippet may name no files."""
+        """Return the error pages of `scope`, by status; an Ingress snippet may name no files."""
         return {} if self.http.is_snippet else nginx_files.pages_for(scope)
 
     def files_before(self, scope: Scope) -> Options:
-        """Return the options for files that are tried before a backend; a snippet has none."""
+        """Return the options for files that are tried before a backend; none for a snippet."""
         return {} if self.http.is_snippet else nginx_files.files_before(scope)
 
-    def restrict_access(self, here: Condition, *scopes: Scope) -> Gates:
-        """Add the first refusals in `scopes`, and return the other gates, if there are any."""
+    def restrict_access(self, in_location: Condition, *scopes: Scope) -> Gates:
+        """Convert the access rules of `scopes`; add routes for the refusals that come first.
+
+        Returns:
+            The remaining access branches, for `add_admitted`. Each is a condition with a refusal,
+            a login or no options. There are none if everybody is refused.
+        """
         access = ServerAccess(
             self.http, self.listener.options, self.locations.find, self.named, self.variables
         )
-        gates = [*access.gates(scopes)]
-        for where, login in gates:
-            self.close_if_address_forgeable(scopes[0], where, here)
-            for path in (each.value("auth_request") for each in scopes if "auth" in login):
+        branches = [*access.gates(scopes)]
+        for where, access_options in branches:
+            self.close_if_address_forgeable(scopes[0], where, in_location)
+            # A login service gets the timeouts of the location that `auth_request` names.
+            for path in (
+                scope.value("auth_request") for scope in scopes if "auth" in access_options
+            ):
                 if path.startswith("/") and (location := self.locations.find(path)):
-                    self.timeouts.read_login(location, login["auth"])
-        while gates and "refuse" in gates[0][1]:
-            where, options = gates.pop(0)
-            self.add(all_of([here, where]), options, *scopes)
-        return gates
+                    self.timeouts.read_login(location, access_options["auth"])
 
-    def add_admitted(self, here: Condition, options: Options, gates: Gates, *scopes: Scope) -> None:
-        """Add the routes for the clients that pass `gates`."""
-        for where, gate in gates:
+        while branches and "refuse" in branches[0][1]:
+            where, refusal_options = branches.pop(0)
+            self.add(all_of([in_location, where]), refusal_options, *scopes)
+        return branches
+
+    def add_admitted(
+        self, in_location: Condition, options: Options, gates: Gates, *scopes: Scope
+    ) -> None:
+        """Add a route for each access branch: its refusal, or `options` with its login, if any."""
+        for where, access in gates:
             self.add(
-                all_of([here, where]),
-                gate if "refuse" in gate else _behind_login(gate, options, gates),
+                all_of([in_location, where]),
+                access if "refuse" in access else _behind_login(access, options, gates),
                 *scopes,
             )
 
@@ -207,19 +256,33 @@ class ServerDraft:
         if "redirect" not in options and self.pages:
             options = {"error_pages": self.pages, **options}
         blocks = [block for scope in scopes for block in scope.blocks]
-        own = takewhile(lambda block: block.name != "server", blocks[1:])
-        comment = next((each.comment for each in (blocks[0], *own) if each.comment), "")
+        # A nested block without a comment takes that of a location around it.
+        outer_locations = takewhile(lambda block: block.name != "server", blocks[1:])
+        comment = next(
+            (block.comment for block in (blocks[0], *outer_locations) if block.comment), ""
+        )
         self.routes.append(RouteDraft(where, options, blocks[0].place, comment))
 
 
-def _behind_login(gate: Options, options: Options, gates: Gates) -> Options:
-    """Return a route with the login in `gate`. A client that skips it must not name a user."""
-    options = copy.deepcopy(options) | gate
+def _behind_login(login: Options, options: Options, gates: Gates) -> Options:
+    """Return a route's `options` combined with those of a `login`, which may be empty.
+
+    Backends trust the headers that name the logged-in user. Where a client skips the login, these
+    headers are removed, so that it cannot send them itself. `gates` are all access branches of the
+    location.
+    """
+    options = copy.deepcopy(options) | login
     headers = options.get("headers", {}).get("set_request", {})
-    names = [name for name in headers if "{user}" in headers[name] and "users_file" not in gate]
-    for _, other in () if "auth" in gate else gates:
-        names += [each.partition("=")[0] for each in other.get("auth", {}).get("fields", ())]
-    for name in names:
+    user_headers = [
+        name for name in headers if "{user}" in headers[name] and "users_file" not in login
+    ]
+    if "auth" not in login:
+        for _, other_login in gates:
+            user_headers += [
+                auth_field.partition("=")[0]
+                for auth_field in other_login.get("auth", {}).get("fields", ())
+            ]
+    for name in user_headers:
         headers.pop(name, None)
         header_fields.edit(options, "remove_request", name)
     return options

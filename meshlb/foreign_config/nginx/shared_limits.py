@@ -1,7 +1,8 @@
-"""Chooses one limit where nginx had one for each location or server.
+"""Chooses one limit for a pool or a listener, where nginx had one for each location or server.
 
-None of them may get a lower limit from another: a `proxy_read_timeout` of one second for a health
-page must not become the `response_timeout` of the whole pool.
+No location or server may end up with a lower limit because of another one: a `proxy_read_timeout`
+of one second for a health page must not become the `response_timeout` of the whole pool. So the
+highest limit wins.
 """
 
 from collections.abc import Iterable
@@ -18,7 +19,7 @@ def shared_limit(limits: Iterable[float | None], default: float) -> float | None
     distinct = set(limits)
     if distinct <= {None}:
         return None
-    return max(default if each is None else each for each in distinct)
+    return max(default if limit is None else limit for limit in distinct)
 
 
 class PoolTimeouts:
@@ -27,23 +28,31 @@ class PoolTimeouts:
     def __init__(self, draft: Draft) -> None:
         self._draft = draft
         self._asked: dict[tuple[str, str], set[float | None]] = {}
+        """The seconds that the blocks have set, by (pool, option); None stands for the default."""
 
     def read(self, scope: Scope, pool: str, module: str = "proxy_") -> None:
-        """Make the timeouts of `pool` at least as long as those in `scope`."""
+        """Make the timeouts of `pool` at least as long as those in `scope`.
+
+        `module` is the prefix of the directives, `proxy_` or `grpc_`.
+        """
         self.allow(pool, "connect_timeout", scope.value(f"{module}connect_timeout"))
         self.allow(pool, "response_timeout", scope.value(f"{module}read_timeout"))
 
     def allow(self, pool: str, option: str, time: str) -> None:
         """Make the timeout `option` of `pool` at least `time`, or the default if that is empty."""
-        asked = self._asked.setdefault((pool, option), set())
-        asked.add(seconds_of(time) or None)
-        if longest := shared_limit(asked, PoolSettings.model_fields[f"{option}_s"].default):
-            self._draft.pools[pool].options[option] = longest
+        requested_s = self._asked.setdefault((pool, option), set())
+        requested_s.add(seconds_of(time) or None)
+        if longest_s := shared_limit(requested_s, PoolSettings.model_fields[f"{option}_s"].default):
+            self._draft.pools[pool].options[option] = longest_s
 
     def read_login(self, location: Scope, auth: Options) -> None:
-        """Give the login service `auth` the time that its `location` sets."""
+        """Give a login service the timeouts that its `location` sets.
+
+        `auth` has the options for that service. Its `timeout` covers connecting and reading
+        together.
+        """
         self.read(location, auth["pool"])
         names = ("proxy_connect_timeout", "proxy_read_timeout")
-        both_s = sum(seconds_of(location.value(name)) or 0 for name in names)
-        if both_s > AuthSettings.model_fields["timeout_s"].default:
-            auth["timeout"] = both_s
+        total_s = sum(seconds_of(location.value(name)) or 0 for name in names)
+        if total_s > AuthSettings.model_fields["timeout_s"].default:
+            auth["timeout"] = total_s

@@ -1,4 +1,9 @@
-"""Reads the `stream` blocks of nginx into a draft: TCP, UDP, and TLS that is passed through."""
+"""Reads the `stream` blocks of nginx into a draft: TCP, UDP, and TLS that is passed through.
+
+Each `listen` address becomes a listener. What cannot be converted becomes a note for the user. If
+it may have been an access rule, the import also fails closed. These listeners have no routes, so
+the whole listener then refuses everybody until the user has reviewed it.
+"""
 
 import math
 import re
@@ -54,36 +59,42 @@ def read(stream: Directive, draft: Draft, directory: Path) -> None:
 
 
 def _addresses_of(listen: Directive) -> list[Address]:
+    """Return the addresses of a `listen`, which may have only a port or a range of ports."""
     text = listen.value
     return listener_addresses(f"*:{text}" if re.fullmatch(r"[\d-]+", text) else text)
 
 
 class _Stream:
+    """Converts one `stream` block into listeners and pools."""
+
     def __init__(self, draft: Draft, stream: Directive, directory: Path) -> None:
         self.draft = draft
         self.stream = stream
         self.directory = directory
         self.checks = HealthChecks(stream, draft.notes)
-        self.upstreams = {each.value: each for each in stream.all("upstream")}
+        self.upstreams = {block.value: block for block in stream.all("upstream")}
         self.keys = UpstreamKeys(stream)
-        self.maps = {"".join(each.words[1:2]): each for each in stream.all("map")}
-        self.splits = {"".join(each.words[1:2]): each for each in stream.all("split_clients")}
+        # The `map` and `split_clients` blocks, by the variable that each one defines.
+        self.maps = {"".join(block.words[1:2]): block for block in stream.all("map")}
+        self.splits = {"".join(block.words[1:2]): block for block in stream.all("split_clients")}
         self.pools: dict[str, PoolDraft | None] = {}
         self.timeouts = PoolTimeouts(draft)
         self.served: dict[tuple[Address, str], ListenerDraft] = {}
+        """The listeners so far, by address and protocol."""
 
     def read(self) -> None:
         top = Scope((self.stream,))
         for server in self.stream.all("server"):
             scope = Scope((server, self.stream), top.usage, server)
-            first = len(self.draft.listeners)
-            passed = scope.last("proxy_pass")
+            first_index = len(self.draft.listeners)
+            proxy_pass = scope.last("proxy_pass")
             listens = scope.own("listen")
-            # These only serve `proxy_pass` and the checks of its pool.
+            # Mark these as used: they matter only for `proxy_pass` and the health checks of its
+            # pool.
             scope.own("health_check", "set")
             for name in ("health_check_timeout", "split_clients"):
                 scope.group(name)
-            if passed is None or not passed.words:
+            if proxy_pass is None or not proxy_pass.words:
                 self.draft.notes.add(
                     server.place,
                     "a server of `stream`",
@@ -91,56 +102,69 @@ class _Stream:
                 )
             else:
                 for listen in listens:
-                    self._listen(scope, listen, passed)
-            listeners = self.draft.listeners[first:]
-            does = {"admission", "proxy_"} if listeners else set()
-            does |= {"proxy_tls"} if scope.value("proxy_ssl") == "on" else set()
-            for each in listeners:
-                does |= {"tls", *each.options.get("tls", ())} if each.certificates else set()
-            for loss in left_over(scope, does, self.draft.notes):
-                self._close(
-                    loss.line, _REFUSED if loss.instead == REFUSED else loss.instead, *listeners
+                    self._listen(scope, listen, proxy_pass)
+
+            # Report the unused directives, as far as the server has the features that they affect.
+            listeners = self.draft.listeners[first_index:]
+            features = {"admission", "proxy_"} if listeners else set()
+            features |= {"proxy_tls"} if scope.value("proxy_ssl") == "on" else set()
+            for listener in listeners:
+                features |= (
+                    {"tls", *listener.options.get("tls", ())} if listener.certificates else set()
                 )
+            for lost_rule in left_over(scope, features, self.draft.notes):
+                # The usual advice is to write a route, which these listeners do not have.
+                advice = _REFUSED if lost_rule.instead == REFUSED else lost_rule.instead
+                self._close(lost_rule.line, advice, *listeners)
+
         for server in self.stream.all("server"):
             if not server.last("proxy_pass"):
                 self._close_shared(server)
 
     def _close_shared(self, left_out: Directive) -> None:
-        """Close the listeners that get the clients of a server without a backend."""
+        """Refuse everybody on the addresses that a server without a backend shares with others.
+
+        That server is left out, so its clients would otherwise reach another server's backends.
+        """
         for listen in left_out.all("listen"):
             protocol = "udp" if "udp" in listen.words else "tcp"
             for address in _addresses_of(listen):
                 if listener := self.served.get((address, protocol)):
                     self._close(listen, _SHARED, listener)
 
-    def _close(self, line: Directive, instead: str, *listeners: ListenerDraft) -> None:
-        self.draft.close(line, instead, lambda: listeners)
+    def _close(self, directive: Directive, advice: str, *listeners: ListenerDraft) -> None:
+        """Make `listeners` refuse everybody, because `directive` cannot be converted."""
+        self.draft.close(directive, advice, lambda: listeners)
 
     def _restrict(self, scope: Scope, listener: ListenerDraft) -> None:
-        """Make a listener admit the same clients, or else none."""
+        """Convert `allow` and `deny` for a listener; if that fails, make it refuse everybody."""
         rules = scope.group("allow", "deny")
         options = clients_of(rules)
         listener.options |= options or {}
-        scope.group("set_real_ip_from")
-        for each in [each for each in rules if each.name == "deny"][-1:]:
+        scope.group("set_real_ip_from")  # Mark it as used; `counts_alike` only peeks at it.
+        deny_rules = [rule for rule in rules if rule.name == "deny"]
+        for last_deny in deny_rules[-1:]:
             if options is None:
-                self._close(each, _REFUSED, listener)
+                self._close(last_deny, _REFUSED, listener)
             elif options and not counts_alike(scope, listener.options):
-                self._close(each, OTHER_ADDRESS, listener)
+                self._close(last_deny, OTHER_ADDRESS, listener)
 
-    def _listen(self, scope: Scope, listen: Directive, passed: Directive) -> None:
-        found = _addresses_of(listen)
+    def _listen(self, scope: Scope, listen: Directive, proxy_pass: Directive) -> None:
+        """Add a listener for each address of one `listen` directive."""
+        addresses = _addresses_of(listen)
         flags = listen.words[1:]
-        if not found:
+        if not addresses:
             self.draft.notes.loses_route(listen, "expected an IP address and a port; left out")
-        for address in found:
+        for address in addresses:
             protocol = "udp" if "udp" in flags else "tcp"
             if (address, protocol) in self.served:
+                # The clients of this server go to the earlier one, and would skip its access rules.
                 if refuses(scope.blocks[0]):
                     self._close(listen, _SHARED, self.served[address, protocol])
                 else:
                     self.draft.notes.loses_route(listen, _SHARED)
                 continue
+
             name = f"{protocol}-{address.port}" + ("-ipv6" if ":" in address.host else "")
             listener = self.draft.add_listener(listen.place, name, address, f"listen {address}")
             listener.options["protocol"] = protocol
@@ -148,65 +172,73 @@ class _Stream:
             if "proxy_protocol" in flags and protocol == "tcp":
                 listener.options["proxy_protocol"] = True
             self._restrict(scope, listener)
+
             if "ssl" in flags:
                 certificates = scope.group("ssl_certificate")
                 keys = scope.group("ssl_certificate_key")
                 for cert, key in zip(certificates, keys, strict=False):
-                    files = [str(self.directory / each.value) for each in (cert, key)]
+                    files = [str(self.directory / directive.value) for directive in (cert, key)]
                     listener.add_certificate(cert.place, files[0], files[1])
                 tls = tls_versions(scope, self.draft.notes)
                 if tls := tls | demands_on_clients(scope, self.directory):
                     listener.options["tls"] = tls
-            for each in scope.group("proxy_next_upstream", "proxy_next_upstream_tries"):
-                if each.value not in ("on", "0"):
-                    self.draft.notes.about(each, "meshlb tries other backends until one accepts")
+
+            for directive in scope.group("proxy_next_upstream", "proxy_next_upstream_tries"):
+                if directive.value not in ("on", "0"):
+                    self.draft.notes.about(
+                        directive, "meshlb tries other backends until one accepts"
+                    )
             seconds = seconds_of(scope.value("proxy_timeout"))
             if seconds is not None:
-                key_ = "idle" if protocol == "udp" else "tunnel_idle"
-                listener.options["timeouts"] = {key_: seconds}
+                timeout_option = "idle" if protocol == "udp" else "tunnel_idle"
+                listener.options["timeouts"] = {timeout_option: seconds}
             read_log([scope], listener, self.draft.notes)
-            self._choose_pools(scope, listener, passed)
+            self._choose_pools(scope, listener, proxy_pass)
 
-    def _choose_pools(self, scope: Scope, listener: ListenerDraft, passed: Directive) -> None:
-        """Set the pools of a listener, by server name if a `map` chooses them."""
-        target = passed.words[0]
+    def _choose_pools(self, scope: Scope, listener: ListenerDraft, proxy_pass: Directive) -> None:
+        """Set the pool of a listener, or several if a `split_clients` or an SNI `map` chooses."""
+        target = proxy_pass.words[0]
         if target in self.splits:
             self._split(scope, listener, self.splits[target])
             return
-        names = self.maps.get(target)
-        if names is None:
-            pool = self._pool(scope, passed.place, target)
+        sni_map = self.maps.get(target)
+        if sni_map is None:
+            pool = self._pool(scope, proxy_pass.place, target)
             if pool is not None:
                 listener.options["pool"] = pool.name
             return
-        if names.words[:1] != ("$ssl_preread_server_name",) or listener.protocol != "tcp":
-            instead = "a TCP listener can choose the pool only by the server name of TLS; left out"
-            self.draft.notes.loses_route(names, instead)
+        if sni_map.words[:1] != ("$ssl_preread_server_name",) or listener.protocol != "tcp":
+            advice = "a TCP listener can choose the pool only by the server name of TLS; left out"
+            self.draft.notes.loses_route(sni_map, advice)
             return
-        found: dict[str, list[str]] = {}
-        if not names.last("default"):
-            self._close(names, _OTHER_NAMES, listener)
-        has_stars = any("*" in each for each in names.names if not each.startswith("~"))
-        is_read = scope.value("ssl_preread") == "on" and not listener.certificates
-        if not is_read or (has_stars and not names.last("hostnames")):
-            self._close(names, _NOT_BY_NAME, listener)
-        for each in names.block or ():
-            if not each.words:
+
+        hosts_by_pool: dict[str, list[str]] = {}
+        # A listener has a pool for all other names, and always chooses by the server name. Where
+        # nginx did not, clients could reach a backend that they could not reach before.
+        if not sni_map.last("default"):
+            self._close(sni_map, _OTHER_NAMES, listener)
+        has_wildcards = any("*" in key for key in sni_map.names if not key.startswith("~"))
+        reads_sni = scope.value("ssl_preread") == "on" and not listener.certificates
+        if not reads_sni or (has_wildcards and not sni_map.last("hostnames")):
+            self._close(sni_map, _NOT_BY_NAME, listener)
+
+        for entry in sni_map.block or ():
+            if not entry.words:  # It is a flag, such as `hostnames`.
                 continue
-            pool = self._pool(scope, each.place, each.value)
+            pool = self._pool(scope, entry.place, entry.value)
             if pool is None:
-                self._close(each, _OTHER_NAMES, listener)
-            elif each.name == "default":
+                self._close(entry, _OTHER_NAMES, listener)
+            elif entry.name == "default":
                 listener.options["pool"] = pool.name
-            elif fits("listener.*.sni.*.names", each.name):
-                found.setdefault(pool.name, []).append(each.name)
+            elif fits("listener.*.sni.*.names", entry.name):
+                hosts_by_pool.setdefault(pool.name, []).append(entry.name)
             else:
                 self.draft.notes.loses_route(
-                    each, "expected a host name, or `*.` and a name; left out"
+                    entry, "expected a host name, or `*.` and a name; left out"
                 )
-        if found:
+        if hosts_by_pool:
             listener.options["sni"] = [
-                {"names": hosts, "pool": name} for name, hosts in found.items()
+                {"names": hosts, "pool": name} for name, hosts in hosts_by_pool.items()
             ]
 
     def _split(self, scope: Scope, listener: ListenerDraft, split: Directive) -> None:
@@ -214,11 +246,12 @@ class _Stream:
         notes = self.draft.notes
         shares = Counter[str]()
         pools = list[PoolDraft]()
-        for each in split.block or ():
-            if not re.fullmatch(r"\*|[0-9]{1,3}(\.[0-9]{1,2})?%", each.name):
-                notes.loses_route(each, "expected a percentage or `*`; left out")
-            elif (pool := self._pool(scope, each.place, each.value)) is not None:
-                percent = 100 if each.name == "*" else float(each.name[:-1])
+        for entry in split.block or ():
+            if not re.fullmatch(r"\*|[0-9]{1,3}(\.[0-9]{1,2})?%", entry.name):
+                notes.loses_route(entry, "expected a percentage or `*`; left out")
+            elif (pool := self._pool(scope, entry.place, entry.value)) is not None:
+                # `*` gets whatever the earlier lines have left.
+                percent = 100 if entry.name == "*" else float(entry.name[:-1])
                 shares[pool.name] += min(round(percent * 100), _WHOLE - shares.total())
                 pools.append(pool)
         if not shares.total() or len(shares) > POOLS_MAX:
@@ -229,28 +262,38 @@ class _Stream:
         if len(shares) == 1:
             listener.options["pool"] = pools[0].name
             return
+
+        # Scale the shares down to small weights of at most `WEIGHT_MAX`.
         unit = max(math.gcd(100, *shares.values()), math.ceil(max(shares.values()) / WEIGHT_MAX))
-        listener.options["split"] = {name: math.ceil(n / unit) for name, n in shares.items()}
+        listener.options["split"] = {
+            name: math.ceil(share / unit) for name, share in shares.items()
+        }
+
+        # nginx hashes the split's key. If that is the address, a client keeps its pool.
         variables = set(re.findall(r"\$\{?(?:binary_)?(\w+)", split.words[0]))
-        if variables == {"remote_addr"} or any("sticky" in each.options for each in pools):
+        if variables == {"remote_addr"} or any("sticky" in pool.options for pool in pools):
             for pool in pools:
                 pool.options.setdefault("sticky", [{"by": "source-ip"}])
             notes.about(split, "a client keeps its pool for as long as its address has a pin")
         elif "remote_port" not in variables:
             notes.about(split, "each connection is assigned by weight, whatever this key is")
 
-    def _pool(self, scope: Scope, place: SourceLine, target: str) -> PoolDraft | None:
+    def _pool(self, scope: Scope, source_line: SourceLine, target: str) -> PoolDraft | None:
+        """Return the pool for an upstream or an address; None, with a note, if it has no backend.
+
+        A target gets one pool for each way of connecting to it (see `_transport`).
+        """
         transport = self._transport(scope, target)
         key = f"{target} {transport}"
         if key not in self.pools:
             if target in self.upstreams:
                 pool: PoolDraft | None = add_upstream(self.draft, self.upstreams[target], self.keys)
-                if any(each.startswith(f"{target} ") for each in self.pools):
-                    self.draft.notes.add(place, target, _SEVERAL_POOLS)
+                if any(known_key.startswith(f"{target} ") for known_key in self.pools):
+                    self.draft.notes.add(source_line, target, _SEVERAL_POOLS)
             else:
-                pool = add_address(self.draft, place, target, 0)
+                pool = add_address(self.draft, source_line, target, 0)
             if pool is None or not pool.backends:
-                self.draft.notes.add(place, target, ROUTE_LOST + _NO_ADDRESS)
+                self.draft.notes.add(source_line, target, ROUTE_LOST + _NO_ADDRESS)
                 pool = None
             else:
                 pool.options |= transport
@@ -261,7 +304,7 @@ class _Stream:
         return pool
 
     def _transport(self, scope: Scope, target: str) -> Options:
-        """Return the options of a pool that nginx sets for each `server`."""
+        """Return a pool's options for TLS and the PROXY protocol, which nginx sets per `server`."""
         options: Options = {}
         if scope.value("proxy_protocol") == "on":
             options["proxy_protocol"] = "v1"

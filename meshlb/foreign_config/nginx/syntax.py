@@ -1,9 +1,10 @@
 """Parses the syntax of nginx: directives, blocks, and the files that they include.
 
-`ngx_conf_file.c` in nginx defines it. Only `include` and Lua blocks get special treatment.
+`ngx_conf_file.c` in nginx defines the syntax. Only `include` and Lua blocks get special treatment.
 
 `Files.read` returns a tree of `Directive`s, with includes expanded. `Scope` looks directives up by
-nginx's rules of inheritance, and marks them as *used*, so that the rest can be reported.
+nginx's rules of inheritance. It records which ones the import has used, so that all others can be
+reported to the user as not converted.
 """
 
 import glob
@@ -32,7 +33,9 @@ DEPTH_MAX: Final = 50
 """The deepest nesting of blocks and includes, or the import fails; real files have about five."""
 
 INSTALLED: Final = "/etc/nginx/"
-"""The usual folder. When a copy is imported, paths below it are looked up next to that copy."""
+"""The folder where nginx is usually installed. When a copy of a configuration is imported, paths
+below this folder are looked up next to that copy.
+"""
 
 _SITE_FOLDERS: Final = ("conf.d", "http.d", "servers", "stream.d", "vhost", "vhosts", "vhosts.d")
 """The folders in which distributions and control panels keep `server` blocks."""
@@ -44,7 +47,8 @@ _NOTHING_TO_IMPORT: Final = (
     "scgi_params",
     "uwsgi_params",
 )
-"""Files that have nothing to import."""
+"""Standard files of nginx that have nothing to import, so it does not matter if they are missing.
+"""
 
 MODULES: Final = "modules-enabled"
 """The folder where packages put files that only load modules."""
@@ -55,18 +59,20 @@ _is_well_known = re.compile(
     r"(?:^|/)(?:(?:options-ssl-nginx|fastcgi-php|self-signed|snakeoil|ssl-params)\.conf"
     r"|proxy_params|koi-utf|koi-win|win-utf)$"
 ).search
-"""Finds the names of files that have no access rules for the block that includes them."""
+"""Finds the names of well-known files that have no access rules for the including block."""
 
 _is_site = re.compile(r"(?:^|/)sites-(?:available|enabled)/[^/]+$").search
 _names_rules = re.compile(
     r"acl(?!e)|access|allow|auth(?!ors?\b)|deny|(?:black|block|white)list"
 ).search
+"""Finds a word in a file name that suggests that the file has access rules."""
 _ONE_LIST: Final = {"allow", "deny"}
-"""These are inherited together: a block that has either one inherits neither."""
+"""The directives that are inherited together: a block that has either one inherits neither."""
 _KEYWORDS: Final = ("any", "off", "on", "optional")
-"""Values that nginx accepts in either case."""
+"""Values that nginx accepts in both upper and lower case."""
 
 _NEEDLESS_BRACES: Final = re.compile(r"\$\{(\w+)\}(?![\w.-])")
+"""Matches `${name}` where `$name` would mean the same."""
 _TOKEN: Final = re.compile(
     r"""(?P<space>\s+|\#[^\n]*)
     |(?P<mark>[;{}])
@@ -79,11 +85,19 @@ _EXTRA_BRACE: Final = "found a `}` without its `{`"
 _ESCAPE: Final = re.compile(r"\\([\"' \\tnr])")
 _ESCAPED: Final = {"t": "\t", "n": "\n", "r": "\r"}
 _LUA_BRACE: Final = re.compile(r"""--[^\n]*|"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|[{}]""")
+"""Matches a brace in Lua code, or a comment or a string, in which braces do not count."""
 
 
 @dataclass(frozen=True, slots=True)
 class Directive:
-    """A directive with its arguments, the directives in its braces, and a block's comment."""
+    """One directive of nginx, such as `listen 80;` or `location /a { ... }`.
+
+    Attributes:
+        place: the file and the line where the directive begins.
+        words: its arguments, without quotes.
+        block: the directives in its braces; None if it has no braces, or has Lua code in them.
+        comment: for a directive with a block, the comment right above it.
+    """
 
     place: SourceLine
     name: str
@@ -91,7 +105,7 @@ class Directive:
     block: "tuple[Directive, ...] | None" = None
     comment: str = field(default="", compare=False)
     _places: dict[str, list[int]] = field(default_factory=dict, compare=False, repr=False)
-    """An index of `block`, from name to positions, built at the first look-up."""
+    """The indexes in `block` for each directive name, collected at the first look-up."""
 
     @property
     def text(self) -> str:
@@ -106,16 +120,16 @@ class Directive:
     @property
     def names(self) -> set[str]:
         """The names of the directives in the block."""
-        return set(self._places) or {each.name for each in self.block or ()}
+        return set(self._places) or {child.name for child in self.block or ()}
 
     def all(self, *names: str) -> "Iterator[Directive]":
         """Return the directives of these names in the block, in order."""
         block = self.block or ()
         if block and not self._places:
-            for place, each in enumerate(block):
-                self._places.setdefault(each.name, []).append(place)
-        found = [place for name in set(names) for place in self._places.get(name, ())]
-        return (block[place] for place in sorted(found))
+            for index, child in enumerate(block):
+                self._places.setdefault(child.name, []).append(index)
+        indexes = [index for name in set(names) for index in self._places.get(name, ())]
+        return (block[index] for index in sorted(indexes))
 
     def last(self, name: str) -> "Directive | None":
         """Return the last directive of this name in the block."""
@@ -124,13 +138,19 @@ class Directive:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A block and those around it, the innermost first.
+    """A block and those around it, for looking up directives as nginx inherits them.
 
-    A translator gets its directives from here, which marks them as used at this place. It has to
-    convert them or to add a note; code that only needs to know about them calls `peek`.
+    The methods `group`, `own`, `last` and `value` mark the directives that they return as used. The
+    caller then has to convert them, or to tell the user in a note that it cannot. Code that only
+    needs to know about a directive calls `peek`. In the end, `unused` yields what nobody has dealt
+    with.
 
     Attributes:
-        place: the block that handles the requests; None for the settings of a whole server.
+        blocks: the innermost block first, and the outermost one, such as `http`, last.
+        usage: the record of used directives, which nested scopes share.
+        place: the block that handles the requests, usually a `location`; None for the settings
+            of a whole server. Use is recorded for each such block separately, because one
+            location may convert an inherited directive that another one cannot.
     """
 
     blocks: tuple[Directive, ...]
@@ -139,49 +159,59 @@ class Scope:
 
     def within(self, block: Directive) -> "Scope":
         """Return the scope of a block inside this one."""
-        place = block if block.name == "location" else self.place
-        return Scope((block, *self.blocks), self.usage, place)
+        handling_block = block if block.name == "location" else self.place
+        return Scope((block, *self.blocks), self.usage, handling_block)
 
     def peek(self, *names: str) -> Sequence[Directive]:
         """Return these directives from the innermost block that has any, without marking them."""
-        return next((found for each in self.blocks if (found := tuple(each.all(*names)))), ())
+        return next((found for block in self.blocks if (found := tuple(block.all(*names)))), ())
 
     def group(self, *names: str) -> Sequence[Directive]:
-        """Use all directives of these names that are in force."""
+        """Return the directives of these names that are in force, and mark them as used."""
         found = self.peek(*names)
         self.usage.mark(*found, at=self.place)
         return found
 
     def own(self, *names: str) -> Sequence[Directive]:
-        """Use the innermost block's directives of these names, which other blocks never inherit."""
+        """Return the innermost block's own directives of these names, and mark them as used.
+
+        The mark is valid for all locations, so this suits directives that are not inherited.
+        """
         found = tuple(self.blocks[0].all(*names))
         self.usage.mark(*found)
         return found
 
     def last(self, name: str) -> Directive | None:
-        """Use the last directive of a name that is in force."""
+        """Return the last directive of this name that is in force, and mark it as used."""
         found = self.peek(name)[-1:]
         self.usage.mark(*found, at=self.place)
         return found[0] if found else None
 
     def value(self, name: str) -> str:
-        """Return the first argument of the directive in force.
+        """Return the first argument of the directive in force; empty if there is none.
 
-        A directive with further arguments is not marked as used.
+        The directive is marked as used, unless it has further arguments, which the caller ignores.
         """
-        for found in self.peek(name)[-1:]:
-            if not found.words[1:]:
-                self.usage.mark(found, at=self.place)
-            return found.value.lower() if found.value.lower() in _KEYWORDS else found.value
+        for directive in self.peek(name)[-1:]:
+            if not directive.words[1:]:
+                self.usage.mark(directive, at=self.place)
+            return (
+                directive.value.lower() if directive.value.lower() in _KEYWORDS else directive.value
+            )
         return ""
 
     def unused(self) -> Iterator[Directive]:
-        """Yield the directives in force that no translator has used at this place."""
-        inner: set[str] = set()
+        """Yield the directives in force that are not marked as used for the handling block."""
+        overridden: set[str] = set()
         for block in self.blocks:
-            names = block.names - inner - {"geo", "location", "map", "server", "upstream"}
-            yield from (each for each in block.all(*names) if not self.usage.has(each, self.place))
-            inner |= names | (_ONE_LIST if names & _ONE_LIST else set())
+            # A directive in an inner block overrides those of the same name further out.
+            names = block.names - overridden - {"geo", "location", "map", "server", "upstream"}
+            yield from (
+                directive
+                for directive in block.all(*names)
+                if not self.usage.has(directive, self.place)
+            )
+            overridden |= names | (_ONE_LIST if names & _ONE_LIST else set())
 
 
 class Files:
@@ -197,6 +227,8 @@ class Files:
     def read(self, text: str, start: SourceLine, depth: int = 0) -> tuple[Directive, ...]:
         """Return the directives of a text, whose first line is `start`.
 
+        `depth` is the number of blocks and includes around the text.
+
         Raises:
             UnreadableError: quotes, braces or semicolons do not match, or the files exceed a limit.
         """
@@ -206,114 +238,135 @@ class Files:
                 f"{start.file}: all files together are larger than {FILE_BYTES_MAX >> 20} MiB; "
                 "import them in parts"
             )
-        found: list[list[Directive]] = [[]]
-        opened: list[tuple[SourceLine, tuple[str, ...]]] = []
-        words: list[str] = []
+
+        # The directives so far: those at the top level, then those of each open block.
+        stack: list[list[Directive]] = [[]]
+        # For each open block: where it begins, and the words in front of its `{`.
+        open_blocks: list[tuple[SourceLine, tuple[str, ...]]] = []
+        words: list[str] = []  # The name and the arguments of the current directive.
         comments = dict(_comments(text, start.line))
-        at = 0
+        offset = 0
         line = start.line
-        place = start
-        while at < len(text):
-            match = _TOKEN.match(text, at)
+        origin = start  # Where the current directive begins.
+        while offset < len(text):
+            match = _TOKEN.match(text, offset)
             if match is None:
                 raise UnreadableError(f"{start.file}:{line}: a quote is never closed")
-            mark = match["mark"]
+            mark = match["mark"]  # One of `;`, `{` and `}`, if the token is such punctuation.
             if match["space"] is None and mark is None:
-                place = place if words else SourceLine(start.file, line)
+                origin = origin if words else SourceLine(start.file, line)
                 words.append(_word(match))
             elif mark == ";" and words:
-                in_server = any(head[:1] in (("location",), ("server",)) for _, head in opened)
-                found[-1] += self._directive(place, words, depth + len(opened), in_server=in_server)
+                in_server = any(head[:1] in (("location",), ("server",)) for _, head in open_blocks)
+                stack[-1] += self._directive(
+                    origin, words, depth + len(open_blocks), in_server=in_server
+                )
                 words = []
             elif mark == "{":
-                if len(opened) + depth >= DEPTH_MAX:
+                if len(open_blocks) + depth >= DEPTH_MAX:
                     raise UnreadableError(f"{start.file}:{line}: blocks are nested too deeply")
                 if words and words[0].endswith("_by_lua_block"):
+                    # Lua has another syntax, so skip the code, and keep only the directive.
                     end = _end_of_lua(text, match.end())
-                    line += text.count("\n", at, end)
-                    found[-1].append(Directive(place, words[0], tuple(words[1:])))
-                    at = end
+                    line += text.count("\n", offset, end)
+                    stack[-1].append(Directive(origin, words[0], tuple(words[1:])))
+                    offset = end
                     words = []
                     continue
-                opened.append((place if words else SourceLine(start.file, line), tuple(words)))
-                found.append([])
+                opened_at = origin if words else SourceLine(start.file, line)
+                open_blocks.append((opened_at, tuple(words)))
+                stack.append([])
                 words = []
             elif mark == "}":
-                if words or not opened:
+                if words or not open_blocks:
                     fault = f"a `;` is missing after `{words[-1]}`" if words else _EXTRA_BRACE
                     raise UnreadableError(f"{start.file}:{line}: {fault}")
-                block = tuple(found.pop())
-                where, head = opened.pop()
+                block = tuple(stack.pop())
+                opened_at, head = open_blocks.pop()
                 if head:
-                    comment = comments.get(where.line, "")
-                    found[-1].append(Directive(where, head[0], _arguments(*head), block, comment))
-            line += text.count("\n", at, match.end())
-            at = match.end()
-        if opened:
-            where, head = opened[-1]
-            raise UnreadableError(f"{where}: the block of `{' '.join(head)}` is never closed")
+                    arguments = _arguments(*head)
+                    comment = comments.get(opened_at.line, "")
+                    stack[-1].append(Directive(opened_at, head[0], arguments, block, comment))
+            line += text.count("\n", offset, match.end())
+            offset = match.end()
+        if open_blocks:
+            opened_at, head = open_blocks[-1]
+            raise UnreadableError(f"{opened_at}: the block of `{' '.join(head)}` is never closed")
         if words:
-            raise UnreadableError(f"{place}: a `;` is missing after `{words[-1]}`")
-        return tuple(found[0])
+            raise UnreadableError(f"{origin}: a `;` is missing after `{words[-1]}`")
+        return tuple(stack[0])
 
     def _directive(
-        self, place: SourceLine, words: list[str], depth: int, *, in_server: bool
+        self, source_line: SourceLine, words: list[str], depth: int, *, in_server: bool
     ) -> Iterator[Directive]:
         """Yield a directive without a block, or for an `include`, the directives of its files.
 
         If a missing file may have had access rules, the `include` itself is yielded, so that the
-        code that converts its block can refuse clients.
+        code that converts its block can refuse clients. `in_server` says whether the same file has
+        a `server` or a `location` around the directive.
         """
         if words[0] != "include" or len(words) != 2:
-            yield Directive(place, words[0], tuple(words[1:]))
+            yield Directive(source_line, words[0], tuple(words[1:]))
             return
+
         paths = self._included(words[1])
-        named = Path(words[1])
-        if not paths and named.name not in _NOTHING_TO_IMPORT and MODULES not in named.parts:
-            is_pattern = glob.has_magic(words[1])
-            is_missing = not (is_pattern and self._is_empty(words[1]))
-            may_refuse = _names_rules(words[1]) if is_pattern else not _is_well_known(words[1])
-            has_sites = not in_server and (_is_site(words[1]) or named.parent.name in _SITE_FOLDERS)
-            label = ROUTE_LOST if has_sites else ""
-            if is_missing and may_refuse and (in_server or not _is_site(words[1])):
-                yield Directive(place, "include", (words[1],))
-            elif not is_pattern:
-                self._notes.add(place, f"include {words[1]}", label + NO_SUCH_FILE)
+        include_path = Path(words[1])
+        if (
+            not paths
+            and include_path.name not in _NOTHING_TO_IMPORT
+            and MODULES not in include_path.parts
+        ):
+            is_glob = glob.has_magic(words[1])
+            is_missing = not (is_glob and self._is_empty(words[1]))
+            # Only the name can tell what a missing file had. A single file may have had access
+            # rules unless it is well known, and a glob pattern only if its name suggests so.
+            may_have_rules = _names_rules(words[1]) if is_glob else not _is_well_known(words[1])
+            has_sites = not in_server and (
+                _is_site(words[1]) or include_path.parent.name in _SITE_FOLDERS
+            )
+            note_prefix = ROUTE_LOST if has_sites else ""
+            # The rules in a missing site are no reason to refuse the clients of other sites.
+            if is_missing and may_have_rules and (in_server or not _is_site(words[1])):
+                yield Directive(source_line, "include", (words[1],))
+            elif not is_glob:
+                self._notes.add(source_line, f"include {words[1]}", note_prefix + NO_SUCH_FILE)
             elif is_missing:
-                instead = (
+                advice = (
                     "found no such files; if the folder has sites, copy it here, and import again"
                 )
-                self._notes.add(place, f"include {words[1]}", label + instead)
+                self._notes.add(source_line, f"include {words[1]}", note_prefix + advice)
+
         if depth >= DEPTH_MAX:
-            raise UnreadableError(f"{place}: files include each other too deeply")
+            raise UnreadableError(f"{source_line}: files include each other too deeply")
         for path in paths:
             self._files += 1
             if self._files > FILES_MAX:
-                raise UnreadableError(f"{place}: more than {FILES_MAX} files are included")
+                raise UnreadableError(f"{source_line}: more than {FILES_MAX} files are included")
             yield from self.read(read_text(path), SourceLine(str(path), 1), depth + 1)
 
     def _included(self, pattern: str) -> list[Path]:
         """Return the files of an `include`, sorted by name as nginx reads them."""
         for candidate in self._candidates(pattern):
             try:
-                found = [
+                paths = [
                     path
                     for path in map(Path, sorted(glob.glob(str(candidate))))
                     if os.path.isfile(path)
                 ]
             except (OSError, ValueError):
                 continue
-            if found:
-                return found
+            if paths:
+                return paths
         return []
 
     def _candidates(self, pattern: str) -> list[Path]:
-        """Return where the files of an `include` may be, the likeliest place first."""
+        """Return the paths at which the files of an `include` may be, the likeliest first."""
         # Files in `sites-enabled` refer to others relative to the folder above them.
         candidates = [self._directory / pattern, self._directory.parent / pattern]
         if pattern.startswith(INSTALLED):
             candidates.insert(0, self._directory / pattern.removeprefix(INSTALLED))
-        if not glob.has_magic(pattern):  # Otherwise it might match the copy itself.
+        # A glob pattern is not tried in other folders, where it might match the imported file.
+        if not glob.has_magic(pattern):
             for directory in (self._directory, self._directory.parent):
                 candidates += copies_of(pattern, directory)
         return candidates
@@ -326,34 +379,38 @@ class Files:
             return False
 
 
-def _comments(text: str, first: int) -> Iterator[tuple[int, str]]:
-    """Yield (line number, the comment above it), skipping disabled code and separator lines."""
-    above: list[str] = []
-    for number, line in enumerate(text.split("\n"), first):
-        comment = line.strip(" \t#=*-")
+def _comments(text: str, first_line_number: int) -> Iterator[tuple[int, str]]:
+    """Yield (line number, the comment above that line) for each line that has a comment.
+
+    Commented-out directives and separators such as `#-----` are not counted as comments.
+    """
+    comment_lines: list[str] = []
+    for number, line in enumerate(text.split("\n"), first_line_number):
+        content = line.strip(" \t#=*-")
         if not line.lstrip().startswith("#"):
-            if above and comment:
-                yield number, " ".join(above)
-            above = []
-        elif re.search(r"\w", comment) and not comment.endswith((";", "{", "}")):
-            above.append(comment)
+            if comment_lines and content:
+                yield number, " ".join(comment_lines)
+            comment_lines = []
+        elif re.search(r"\w", content) and not content.endswith((";", "{", "}")):
+            comment_lines.append(content)
 
 
 def _arguments(name: str, *words: str) -> tuple[str, ...]:
     """Return the arguments of a block; `location =/a` means `location = /a`."""
-    if name == "location" and len(words) == 1 and (mark := re.match(r"=|\^~|~\*?", words[0])):
-        return mark[0], words[0][mark.end() :]
+    if name == "location" and len(words) == 1 and (modifier := re.match(r"=|\^~|~\*?", words[0])):
+        return modifier[0], words[0][modifier.end() :]
     return words
 
 
 def _word(match: re.Match[str]) -> str:
+    """Return the text of a token, without its quotes, and with its escapes resolved."""
     word = match["double"] or match["single"] or match["word"] or ""
     word = _NEEDLESS_BRACES.sub(r"$\1", word)
     return _ESCAPE.sub(lambda escape: _ESCAPED.get(escape[1], escape[1]), word)
 
 
 def _end_of_lua(text: str, at: int) -> int:
-    """Return the position after the brace that closes a block of Lua, which begins at `at`."""
+    """Return the offset after the brace that closes a block of Lua, which begins at `at`."""
     depth = 1
     for match in _LUA_BRACE.finditer(text, at):
         depth += {"{": 1, "}": -1}.get(match[0], 0)
