@@ -1,1 +1,1 @@
-"""Reads `haproxy.cfg`; `sections` is the place to begin."""
+"""Converts `haproxy.cfg` for `meshlb import`; the entry point is in `sections`."""

@@ -1,7 +1,10 @@
-"""Tells which lines of HAProxy may keep clients out, and what their tests see.
+"""Classifies HAProxy's rules: which may deny access, and which change what later rules see.
 
-A rule tests the request as earlier rules have left it, but a route tests what the client sent. So
-after `replace-path`, an access rule for a path cannot be converted exactly.
+An import must not admit clients that HAProxy has refused. So if `routes` cannot convert a rule, it
+asks this module whether the rule was access control, and then refuses the affected requests.
+
+In HAProxy a rule tests the request as earlier rules have left it, but a route tests what the client
+sent. So after `replace-path`, for example, an access rule for a path cannot be converted exactly.
 """
 
 import re
@@ -31,19 +34,30 @@ _REFUSING: Final = re.compile(
 """Matches the lines that may refuse requests, although their keywords usually do not."""
 
 _OF_CLIENTS: Final = ("from", "cookie", "header", "query", "certificate", "login")
+"""The prefixes of the criteria that can tell one client from another."""
 _TURNS_AWAY: Final = re.compile(r"admin|auth|block|denied|forbid|log[io]n|sign.?in|\bsso\b")
+"""Matches words which suggest that a redirect leads to a login or to a refusal."""
 _CLAIM_OF_TLS: Final = re.compile(r"(?i) `\S*hdr\w*\([\w-]*(?:forwarded|proto|scheme|visitor)")
+"""Matches a test of a header such as X-Forwarded-Proto, as quoted in the advice of a note."""
 _PUBLIC_PAGE: Final = re.compile(r"well-known|robots|favicon|sitemap|^/(?:healthz?|ping|up)?$")
+"""Matches the paths that are usually public, such as `/robots.txt` and health checks."""
 
 APPROXIMATED: Final = re.compile(
     r"(?i)\S*(?:_sni|,-?1\)|\(host\).*:\d|cook.* found|fhdr|urlp|url_param)"
 )
-"""Matches the tests that are exact only if it is known whether a match admits or refuses."""
+"""Matches the tests that routes only approximate, such as those of the SNI name or of a port in
+Host.
+
+To convert one safely, it must be known whether a match admits or refuses the request.
+"""
 
 
 def rule_set_of(line: Line) -> int:
-    """Return when HAProxy evaluates a rule, counting from 1; 0 if the line is not a rule."""
-    return (found.lastindex or 0) if (found := _RULE_SET.match(line.text)) else 0
+    """Return the phase in which HAProxy evaluates a rule, from 1; 0 if the line is not a rule.
+
+    The phase is the number of the rule's group in `_RULE_SET`.
+    """
+    return (match.lastindex or 0) if (match := _RULE_SET.match(line.text)) else 0
 
 
 def in_turn(lines: Iterable[Line]) -> list[Line]:
@@ -53,108 +67,150 @@ def in_turn(lines: Iterable[Line]) -> list[Line]:
 
 def action_of(line: Line) -> str:
     """Return the action of a line such as `tcp-request content reject`; empty if it has none."""
-    found = _RULE_SET.match(line.text)
-    rest = line.words[len(found[0].split()) :] if found and "-" in found[0] else ()
-    return "".join(rest[:1]).partition("(")[0]
+    match = _RULE_SET.match(line.text)
+    # Only rule sets with a hyphen, such as `http-request`, are followed by an action. An action may
+    # have arguments in parentheses, as `set-var(txn.a)` has.
+    action_words = line.words[len(match[0].split()) :] if match and "-" in match[0] else ()
+    return "".join(action_words[:1]).partition("(")[0]
 
 
 def advice_on(line: Line) -> str | None:
-    """Return the advice for a line that is left out; empty if it needs none, None if unknown."""
+    """Return the advice for the note on a line that is not converted.
+
+    The result is empty if the line has no effect and needs no note, and None if `keywords` does not
+    know the line.
+    """
     if has_no_effect(SourceKind.HAPROXY, line.text):
         return ""
     if action := action_of(line):
         return ACTIONS.get(action)
-    special = OPTIONS.get(line.value) if line.words[0] == "option" else None
-    return special or PROXY.get(line.words[0])
+    option_advice = OPTIONS.get(line.value) if line.words[0] == "option" else None
+    return option_advice or PROXY.get(line.words[0])
 
 
 def may_refuse(line: Line) -> bool:
-    """Return whether a line may refuse requests, as all do that are not known to be harmless."""
+    """Return whether a line may refuse requests; to be safe, any unknown keyword may."""
     if own_status(line) is not None or _REFUSING.match(line.text):
         return True
     return advice_on(line) is None and line.words[0][:1].isalpha()
 
 
 def turns_away(text: str, case: Case) -> bool:
-    """Return whether the redirect or rewrite `text` is an access rule, rather than a moved page."""
+    """Guess whether a redirect or a rewrite controls access, rather than serving a moved page.
+
+    It does if its `text` has a word such as `login`, or if its condition, `case`, depends on who
+    the client is.
+    """
     return _TURNS_AWAY.search(text) is not None or any(
-        each.option.startswith(_OF_CLIENTS) or each.name.startswith(("who", "address"))
-        for each in case
-        if each.name.lower() not in ("host", "user-agent", "accept-language")
+        # The name of an `unknown` criterion begins with its kind; `who` tests an identity.
+        criterion.option.startswith(_OF_CLIENTS) or criterion.name.startswith(("who", "address"))
+        for criterion in case
+        if criterion.name.lower() not in ("host", "user-agent", "accept-language")
     )
 
 
-def is_claim_of_tls(unknown: Criterion) -> bool:
-    """Return whether any client could pass a test by a header such as X-Forwarded-Proto."""
-    return _CLAIM_OF_TLS.search(str(unknown.value)) is not None
+def is_claim_of_tls(unknown_criterion: Criterion) -> bool:
+    """Return whether a test reads a header that any client can forge, like X-Forwarded-Proto."""
+    return _CLAIM_OF_TLS.search(str(unknown_criterion.value)) is not None
 
 
 def is_page(line: Line, case: Case) -> bool:
-    """Return whether a line only serves a single page, a CORS preflight, or an error page."""
+    """Return whether a line only serves a single page, a CORS preflight, or an error page.
+
+    Such a line is not taken for access control. `case` is one alternative of its condition.
+    """
     if (
         action_of(line) not in ("return", "use-service", "set-status")
         and "-response redirect" not in line.text
     ):
         return False
     return (own_status(line) or 200) < 300 and any(
-        each.is_exact
-        or each.value == ("OPTIONS",)
-        or "well-known" in str(each.value)
-        or (each.option == "status" and 200 not in each.value)
-        for each in case
-        if each.holds
+        criterion.is_exact
+        or criterion.value == ("OPTIONS",)
+        or "well-known" in str(criterion.value)
+        or (criterion.option == "status" and 200 not in criterion.value)
+        for criterion in case
+        if criterion.holds
     )
 
 
 def hides_path(line: Line, tests: Iterable[Sequence[str]], case: Case) -> bool:
-    """Return whether an answer or a redirect kept certain paths from the backend."""
-    samples = ["".join(each[:1]).lower() for each in tests]
-    of_path = {each.startswith(("path", "url")) for each in samples if "(host)" not in each}
-    paths = (str(each.value) for each in case if each.option.startswith("path"))
+    """Return whether a direct response or a redirect kept non-public paths from the backend.
+
+    `tests` are all tests in the line's condition, and `case` is one converted alternative of it.
+    """
+    samples = ["".join(test[:1]).lower() for test in tests]
+    is_path_test = {
+        sample.startswith(("path", "url")) for sample in samples if "(host)" not in sample
+    }
+    tests_only_paths = is_path_test == {True}  # There is a test of the path, and perhaps of Host.
+    paths = (str(criterion.value) for criterion in case if criterion.option.startswith("path"))
     is_private = not all(map(_PUBLIC_PAGE.search, paths))
-    return of_path == {True} and is_private and "response" not in line.words[0]
+    return tests_only_paths and is_private and "response" not in line.words[0]
 
 
 def changed_by(line: Line) -> str:
-    """Return a regular expression for the tests whose result a rule may change; empty if none."""
+    """Return a regular expression for the ACL tests whose result a rule may change; empty if none.
+
+    For example, the expression for `http-request set-header X-Role a` matches `hdr(x-role) admin`.
+    """
     action = action_of(line) if "-request" in line.words[0] else ""
-    field = re.match(r"\^?([\w-]+):", line.value)
-    if re.fullmatch("reqadd|reqi?del|reqi?rep" if field else "reqi?del", line.words[0]):
-        return _tests_of_header(field[1]) if field else _tests_of_headers(line.value)
+
+    # The old `req…` keywords work on raw lines. Their argument begins with `Name:` for one header.
+    header = re.match(r"\^?([\w-]+):", line.value)
+    if re.fullmatch("reqadd|reqi?del|reqi?rep" if header else "reqi?del", line.words[0]):
+        return _tests_of_header(header[1]) if header else _tests_of_headers(line.value)
     if line.words[0] in ("reqrep", "reqirep") or action.endswith(("-uri", "-pathq")):
-        return "^(path|url)" + r"|\(host\b" * ("://" in line.text or "host" in line.value.lower())
+        may_change_host = "://" in line.text or "host" in line.value.lower()
+        return "^(path|url)" + (r"|\(host\b" if may_change_host else "")
+
     if action.endswith(("-header", "-value", "-headers-bin")):
         name = "".join(line.words[2:3])
-        if action.endswith("-bin") or unset_in([name]):
+        if action.endswith("-bin") or unset_in([name]):  # The header's name is not known.
             return _tests_of_headers("")
-        return _tests_of_headers(name) if line.words[3:4] == ("-m",) else _tests_of_header(name)
-    if action.endswith(("-acl", "-map")):
+        is_pattern = line.words[3:4] == ("-m",)
+        return _tests_of_headers(name) if is_pattern else _tests_of_header(name)
+    if action.endswith(("-acl", "-map")):  # `add-acl(FILE)` changes the tests with `-f FILE`.
         return "-f " + re.escape(line.value.partition("(")[2].rstrip(")"))
-    parts = {"path": "^(path|url(?!p|_param))", "query": "^url", "method": "^method"}
-    return (parts | {"dst-port": "^dst_port"}).get(action.partition("-")[2], "")
+
+    # For actions such as `set-path`, the key is the part after the first hyphen.
+    regexes = {"path": "^(path|url(?!p|_param))", "query": "^url", "method": "^method"}
+    return (regexes | {"dst-port": "^dst_port"}).get(action.partition("-")[2], "")
 
 
 def _tests_of_header(name: str) -> str:
-    """Return a regular expression for the tests of a header, or of any if `name` is empty."""
+    """Return a regular expression for the tests of a header; "" means any header but Host."""
     header = rf"hdr\w*\({re.escape(name)}[,)]" if name else r"hdr\w*\((?!host\))"
-    others = {"cookie": "|^(req.)?cook", "authorization": "|^http_auth"}
-    return header + others.get(name.lower(), "")
+    # These two headers also have sample fetches of their own.
+    special_fetches = {"cookie": "|^(req.)?cook", "authorization": "|^http_auth"}
+    return header + special_fetches.get(name.lower(), "")
 
 
 def _tests_of_headers(pattern: str) -> str:
     """Return a regular expression for the tests of all headers that a pattern may match."""
-    parts = re.findall(r"[\w-]+", re.sub(r"\[.*?\]|\{.*?\}|\(\?!.*|\\.|\$.*", " ", pattern.lower()))
-    names = [it for it in ("cookie", "authorization") if any(p in it for p in parts or [""])]
-    return "|".join(map(_tests_of_header, ["", *names, *{"host"}.intersection(parts)]))
+    # Keep only the literal pieces of the pattern. Any ordinary header is assumed to match. Cookie
+    # and Authorization match if they contain a piece, or there is none; Host only if it is named.
+    literals = re.findall(
+        r"[\w-]+", re.sub(r"\[.*?\]|\{.*?\}|\(\?!.*|\\.|\$.*", " ", pattern.lower())
+    )
+    names = [
+        name
+        for name in ("cookie", "authorization")
+        if any(literal in name for literal in literals or [""])
+    ]
+    return "|".join(map(_tests_of_header, ["", *names, *{"host"}.intersection(literals)]))
 
 
 def paths_changed_by(line: Line) -> Condition:
-    """Return a condition that holds for all requests that an edit may change."""
+    """Return a condition that holds for all requests that a rule may change.
+
+    It is narrower than `ALWAYS` only for a rewrite whose pattern says which paths it applies to.
+    """
     pattern = "".join(line.words[2:3])
     if unset_in([pattern]):
         return ALWAYS
     if line.value == "set-path" and (
-        one := re.fullmatch(r"%\[path,regsub\(([^,\"']+),[^,]*\)\]", pattern)
+        regsub := re.fullmatch(r"%\[path,regsub\(([^,\"']+),[^,]*\)\]", pattern)
     ):
-        return paths_of(one[1]) or ALWAYS
+        return paths_of(regsub[1]) or ALWAYS
     return (line.value == "replace-path" and paths_of(pattern)) or ALWAYS

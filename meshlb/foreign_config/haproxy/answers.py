@@ -1,6 +1,7 @@
-"""Converts what HAProxy answers without a server: errors, fixed texts, redirects, statistics.
+"""Converts the responses that HAProxy sends itself: errors, fixed texts, redirects, statistics.
 
-The statistics page becomes the dashboard, for the users in `stats auth`.
+`routes` uses these functions for the options of its routes. HAProxy's statistics page becomes
+meshlb's dashboard, for the users in `stats auth`.
 """
 
 import re
@@ -28,6 +29,7 @@ from meshlb.foreign_config.haproxy.users import User
 from meshlb.foreign_config.notes import ROUTE_LOST, Notes, Usage
 
 _CODES: Final = ("status", "deny_status")
+"""The keywords that are followed by a status code."""
 _REFUSALS: Final = {
     "deny": 403,
     "reject": NO_ANSWER,
@@ -35,13 +37,17 @@ _REFUSALS: Final = {
     "silent-drop": NO_ANSWER,
     "tarpit": 500,
 }
-"""The default status of each action."""
+"""The default status of each action that responds. `NO_ANSWER` stands for closing the connection
+without a response.
+"""
 
 _REQUEST_PATH: Final = re.compile(r"%\[(?:capture\.req\.uri|path|pathq|url)\]$")
+"""Matches an expression for the request's path at the end of a redirect's location."""
 _BY_TLS: Final = re.compile(r"https(?:$|://(?:www\.)?%\[[^]]*host)", re.IGNORECASE)
 """Matches a redirect to the same site over TLS."""
 
 _SITE: Final = re.compile(r"\w+://[^/]+/?")
+"""Matches a URL without a path, such as `https://example.com`."""
 
 
 def own_status(line: Line) -> int | None:
@@ -55,29 +61,38 @@ def own_status(line: Line) -> int | None:
             return 200
         case ("tcp-request", "connection" | "content" | "session", "reject" | "silent-drop", *_):
             return NO_ANSWER
-        case ("http-request", verb, *rest) if verb in _REFUSALS:
-            code = next((code for key, code in pairwise(rest) if key in _CODES), "")
-            return parse_number(code) or _REFUSALS[verb]
+        case ("http-request", action, *arguments) if action in _REFUSALS:
+            code = next((code for key, code in pairwise(arguments) if key in _CODES), "")
+            return parse_number(code) or _REFUSALS[action]
     return None
 
 
 def answer_options(line: Line, notes: Notes) -> Options:
-    """Return the options of a route for a rule that answers; empty if its text is in a file."""
+    """Return the options of a route for a rule that responds, such as `deny` or `return`.
+
+    The result is empty if a route cannot send that response, for example because its text is in a
+    file.
+    """
     status = own_status(line) or 0
     if status >= 400 or line.value in ("deny", "tarpit"):
-        is_other = status != refusal(status)["refuse"] and str(status) in line.words
-        if is_other or re.search(r" (?:errorfiles?|(?:lf-)?(?:file|string)|hdr) ", line.text):
-            instead = "clients get meshlb's own page with status {refuse}: see `answer` of a route"
-            notes.about(line, instead.format(**refusal(status)))
+        # A route can refuse only with certain statuses, and always sends meshlb's own page.
+        status_differs = status != refusal(status)["refuse"] and str(status) in line.words
+        if status_differs or re.search(r" (?:errorfiles?|(?:lf-)?(?:file|string)|hdr) ", line.text):
+            advice = "clients get meshlb's own page with status {refuse}: see `answer` of a route"
+            notes.about(line, advice.format(**refusal(status)))
         return refusal(status)
     if line.words[1:2] == ("use-service",):
         return {"status_page": METRICS}
+
+    # The arguments of `return`, up to its condition, are pairs of a name and a value.
     words = line.words[2:]
-    until = next((at for at, word in enumerate(words) if word in ("if", "unless")), len(words))
-    given = dict(zip(words[:until:2], words[1:until:2], strict=False))
-    if given.keys() - {"status", "content-type", "string"}:
+    end = next((at for at, word in enumerate(words) if word in ("if", "unless")), len(words))
+    arguments = dict(zip(words[:end:2], words[1:end:2], strict=False))
+    if arguments.keys() - {"status", "content-type", "string"}:
         return {}
-    answer = fixed_answer(str(status), given.get("string", ""), given.get("content-type", ""))
+    answer = fixed_answer(
+        str(status), arguments.get("string", ""), arguments.get("content-type", "")
+    )
     return {} if answer is None else {"answer": answer}
 
 
@@ -92,21 +107,24 @@ def redirection_by(line: Line, notes: Notes) -> Options:
     If a route cannot do that, the result is empty.
     """
     words = line.words[line.words.index("redirect") + 1 :]
-    given = dict(pairwise(words))
-    kind = next((each for each in ("scheme", "prefix", "location") if each in given), "")
-    site = EXPRESSIONS[HOST].sub(HOST, given.get(kind, ""))
-    is_site = _SITE.fullmatch(site) is not None
+    next_word = dict(pairwise(words))
+    kind = next((word for word in ("scheme", "prefix", "location") if word in next_word), "")
+    location = EXPRESSIONS[HOST].sub(HOST, next_word.get(kind, ""))
+
+    # A route's `redirect` keeps the request's path if it has no path itself, and is a fixed address
+    # otherwise. An empty `location` is invalid, and so means that a route cannot do it.
+    has_no_path = _SITE.fullmatch(location) is not None
     if kind == "scheme":
-        site = f"{site}://{HOST}"
+        location = f"{location}://{HOST}"
     elif kind == "prefix":
-        site = site.rstrip("/") if is_site else ""
-    elif _REQUEST_PATH.search(site):  # A site without a path keeps it.
-        site = _REQUEST_PATH.sub("", site)
-        site = site if _SITE.fullmatch(site) else ""
-    elif is_site:
-        site = f"{site.rstrip('/')}/"
-    site = re.sub(r"\?%\[query\]$", QUERY, site)
-    if not fits("listener.*.routes.*.redirect", site):
+        location = location.rstrip("/") if has_no_path else ""
+    elif _REQUEST_PATH.search(location):  # As in `https://example.com%[path]`.
+        location = _REQUEST_PATH.sub("", location)
+        location = location if _SITE.fullmatch(location) else ""
+    elif has_no_path:
+        location = f"{location.rstrip('/')}/"  # HAProxy does not keep the path here.
+    location = re.sub(r"\?%\[query\]$", QUERY, location)
+    if not fits("listener.*.routes.*.redirect", location):
         return {}
     for word in (
         "append-slash",
@@ -116,14 +134,16 @@ def redirection_by(line: Line, notes: Notes) -> Options:
         "set-cookie",
         "set-cookie-fmt",
     ):
+        # `drop-query` has no effect on a `location`.
         if word in words and (word != "drop-query" or kind != "location"):
-            instead = "a route redirects to the same path and query, and cannot do this in addition"
-            notes.add(line.place, f"{line.text}: {word}", instead)
-    status = given.get("code", "")
+            advice = "a route redirects to the same path and query, and cannot do this in addition"
+            notes.add(line.place, f"{line.text}: {word}", advice)
+
+    status = next_word.get("code", "")
     if status == "303":
         notes.about(line, "a route cannot send 303, so clients get 302")
     return {
-        "redirect": site,
+        "redirect": location,
         "redirect_status": int(status) if status in ("301", "307", "308") else 302,
     }
 
@@ -132,13 +152,14 @@ DEFAULT_URI: Final = "/haproxy"
 """The default path of the statistics page, without `stats uri`."""
 
 _NOT_ABOUT_PAGE: Final = frozenset(("socket", "timeout", "maxconn", "bind-process"))
-"""Words after `stats` that do not ask for a page."""
+"""The words after `stats` that do not enable the statistics page."""
 
 
-def page_of(lines: Sequence[Line], notes: Notes, used: Usage) -> tuple[str, Target] | None:
-    """Return the path of the statistics page of a section, and the rule for it.
+def page_of(lines: Sequence[Line], notes: Notes, used_lines: Usage) -> tuple[str, Target] | None:
+    """Return the path of a section's statistics page, and the target of the route for it.
 
-    None means that the section has no page. `notes` get what is left out.
+    None means that the section has no such page, or that its path is invalid. `notes` get what is
+    left out.
     """
     stats = [line for line in lines if line.words[0] == "stats" and line.words[1:]]
     stats = [line for line in stats if line.words[1] not in _NOT_ABOUT_PAGE]
@@ -153,20 +174,22 @@ def page_of(lines: Sequence[Line], notes: Notes, used: Usage) -> tuple[str, Targ
                 path = uri.partition("?")[0].partition(";")[0]
             case ("realm", *words) if words:
                 realm = " ".join(words).replace("\\ ", " ")
-            case ("auth", text, *_) if ":" in text:
-                name, _, password = text.partition(":")
+            case ("auth", credentials, *_) if ":" in credentials:
+                name, _, password = credentials.partition(":")
                 users.add(User(name, password, is_plain=True, place=line.place))
             case ("admin", *_):
                 notes.about(line, "the page is read-only here: use `meshlb drain` instead")
             case other if other != ("enable",):
-                continue
-        used.mark(line, at=lines)
-    place = stats[0].place
+                continue  # Any other line stays unused, and so gets its note elsewhere.
+        used_lines.mark(line, at=lines)
+    source_line = stats[0].place
     if not fits("listener.*.routes.*.path", path):
-        notes.add(place, "stats uri", ROUTE_LOST + "is not a valid path of a route; left out")
+        notes.add(source_line, "stats uri", ROUTE_LOST + "is not a valid path of a route; left out")
         return None
     login = RuleLogin(frozenset(users), realm=realm) if users else EVERYBODY
-    return path, Target(options={"status_page": True}, login=login, title="stats", place=place)
+    return path, Target(
+        options={"status_page": True}, login=login, title="stats", place=source_line
+    )
 
 
 def error_pages_of(lines: Iterable[Line]) -> Options:

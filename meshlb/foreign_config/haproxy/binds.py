@@ -1,6 +1,7 @@
-"""Reads the `bind` lines of `haproxy.cfg`: addresses, protocols, certificates and authorities.
+"""Converts the `bind` lines of `haproxy.cfg`: addresses, protocols, certificates and CAs.
 
-`keywords` lists the options that are not carried over.
+It also has `Globals`, the settings and state that all sections share. `keywords` lists the options
+of `bind` that are not converted.
 """
 
 import os
@@ -28,6 +29,7 @@ from meshlb.foreign_config.source import UnreadableError, read_text
 from meshlb.model import Address
 
 _FAMILY: Final = re.compile(r"(?:stream\+)?(?:ipv[46]|tcp[46]?)@")
+"""Matches a prefix such as `ipv4@` or `tcp6@`, which only names the address family."""
 _HTTP3: Final = re.compile(r"quic[46]?@")
 _ONLY_TLS_1_3: Final = frozenset({"force-tlsv13", "no-tlsv12"})
 _ALSO_WITHOUT_TLS: Final = ("accept-netscaler-cip", "transparent")
@@ -39,24 +41,25 @@ _ONLY_OTHER_HOSTS: Final = (
 
 
 class Globals:
-    """What the sections of the files have in common.
+    """The settings that all sections of a configuration share, and the state of their import.
 
     Attributes:
         root: the folder of `chroot`, to which Unix sockets of servers are relative; empty if there
             is none.
-        certificates: the folder of certificates, `crt-base`.
-        authorities: the folder of certificate authorities, `ca-base`.
+        certificates: the folder of certificates.
+        authorities: the folder of certificate authorities.
         verifies: whether certificates of servers are verified unless their line says otherwise.
         bind_options: the options that apply to each `bind` with `ssl`.
-        head_bytes: the longest head of a request; 0 for the default.
-        connections: the limit for listeners that have none of their own; 0 if there is none.
-        has_tls: whether any `bind` of these files terminates TLS.
-        counters: the stick counters of all sections.
-        users: the sections `userlist`.
-        stored: the certificate and key files of sections `crt-store`, by the name that `crt` uses.
-        resolvers: the name servers of each section `resolvers`.
-        lines: those of the sections `global`.
-        used: the lines that have been converted; the place of a rule is its section's lines.
+        head_bytes: the size limit of a request's head, from `tune.bufsize`; 0 for the default.
+        connections: the connection limit for listeners without their own; 0 if there is none.
+        has_tls: whether any `bind` terminates TLS.
+        counters: the stick tables of all sections.
+        users: the `userlist` sections.
+        stored: the certificate and key files of `crt-store` sections, by the name that `crt` uses.
+        resolvers: the name servers of each `resolvers` section.
+        lines: the lines of all `global` sections.
+        used: the lines that have been converted. Several sections can inherit one rule, so a rule
+            is marked for one section, which is identified by its list of lines.
     """
 
     def __init__(self, directory: Path, sections: Sequence[Section] = ()) -> None:
@@ -71,9 +74,11 @@ class Globals:
         self.users = UserLists(sections)
         self.stored: dict[str, tuple[str, str]] = {}
         self.resolvers: dict[str, list[str]] = {}
-        self.lines = [line for each in sections if each.kind == "global" for line in each.lines]
-        lines = [line.words for section in sections for line in section.lines]
-        self.has_tls = any(words[0] == "bind" and "ssl" in words for words in lines)
+        self.lines = [
+            line for section in sections if section.kind == "global" for line in section.lines
+        ]
+        all_lines = [line.words for section in sections for line in section.lines]
+        self.has_tls = any(words[0] == "bind" and "ssl" in words for words in all_lines)
         for section in sections:
             if section.kind == "global":
                 for line in section.lines:
@@ -81,8 +86,10 @@ class Globals:
             elif section.kind == "crt-store":
                 self._read_store(section)
             elif section.kind == "resolvers":
-                named = (line.words for line in section.lines if line.words[0] == "nameserver")
-                self.resolvers[section.name] = [words[2] for words in named if len(words) > 2]
+                nameservers = (
+                    line.words for line in section.lines if line.words[0] == "nameserver"
+                )
+                self.resolvers[section.name] = [words[2] for words in nameservers if len(words) > 2]
 
     def _read(self, line: Line) -> None:
         match line.words:
@@ -96,8 +103,8 @@ class Globals:
                 self.authorities /= folder
             case ("ssl-default-bind-options", *options):
                 self.bind_options += options
-            case ("maxconn", most, *_):
-                self.connections = parse_number(most) or 0
+            case ("maxconn", limit, *_):
+                self.connections = parse_number(limit) or 0
             case ("tune.bufsize", size, *_):
                 self.head_bytes = parse_number(size) or 0
             case _:
@@ -105,21 +112,26 @@ class Globals:
         self.used.mark(line)
 
     def _read_store(self, store: Section) -> None:
-        certificates = self.certificates
-        keys = self.certificates
+        """Record the certificate and key files that the `load` lines of a `crt-store` name."""
+        crt_base = self.certificates
+        key_base = self.certificates
         for line in store.lines:
             match line.words:
                 case ("crt-base", folder, *_):
-                    certificates /= folder
+                    crt_base /= folder
                 case ("key-base", folder, *_):
-                    keys /= folder
+                    key_base /= folder
                 case ("load", *words):
-                    given = dict(pairwise(words))
-                    cert = given.get("crt", "")
-                    key = keys / given["key"] if "key" in given else certificates / cert
-                    name = given.get("alias", cert)
-                    shown = f"@{store.name}/{name}" if store.name or "alias" in given else name
-                    self.stored[shown] = str(certificates / cert), str(key)
+                    arguments = dict(pairwise(words))
+                    cert = arguments.get("crt", "")
+                    key = key_base / arguments["key"] if "key" in arguments else crt_base / cert
+                    name = arguments.get("alias", cert)
+                    # A `bind` refers to the entry as `@STORE/NAME`, or by the plain file name if
+                    # neither a store name nor an alias is given.
+                    reference = (
+                        f"@{store.name}/{name}" if store.name or "alias" in arguments else name
+                    )
+                    self.stored[reference] = str(crt_base / cert), str(key)
 
 
 def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Address]]:
@@ -127,20 +139,23 @@ def addresses_of(lines: Sequence[Line], draft: Draft) -> Iterator[tuple[Line, Ad
 
     `::` also accepts IPv4 clients, as Linux does, unless another line binds the port for IPv4.
     """
-    found: list[tuple[Line, Address]] = []
+    bound: list[tuple[Line, Address]] = []
     for line in lines:
         for text in line.value.split(","):
-            own = listener_addresses(_FAMILY.sub("", text, count=1))
-            found += [(line, each) for each in own]
+            addresses = listener_addresses(_FAMILY.sub("", text, count=1))
+            bound += [(line, address) for address in addresses]
             if _HTTP3.match(text):
                 draft.notes.about(line, NO_HTTP3)
-            elif not own:
+            elif not addresses:
                 draft.notes.loses_route(line, "expected an IP address and a port")
-    plain = {address.port for _, address in found if ":" not in address.host}
-    for line, address in found:
-        if address.host == "::" and "v6only" not in line.words and address.port not in plain:
-            draft.mapped.add(mapped := Address("0.0.0.0", address.port))
-            yield line, mapped
+
+    ipv4_ports = {address.port for _, address in bound if ":" not in address.host}
+    for line, address in bound:
+        if address.host == "::" and "v6only" not in line.words and address.port not in ipv4_ports:
+            # In meshlb, dual stack takes two listeners.
+            ipv4_address = Address("0.0.0.0", address.port)
+            draft.mapped.add(ipv4_address)
+            yield line, ipv4_address
         yield line, address
 
 
@@ -154,13 +169,13 @@ class BindReader:
         self._is_http = is_http
 
     def read(self, line: Line, listener: ListenerDraft) -> None:
-        """Read the options of `line`, and those that `global` has for all lines with TLS."""
+        """Apply the options of `line` to `listener`, and with TLS also the defaults in `global`."""
         options: dict[str, str] = {}
         has_tls = "ssl" in line.words
-        rest = iter([*(self._known.bind_options if has_tls else ()), *line.words[2:]])
+        words = iter([*(self._known.bind_options if has_tls else ()), *line.words[2:]])
         certificates: list[BindCertificate] = []
-        for word in rest:
-            value = next(rest, "") if word in BIND_WITH_VALUE else ""
+        for word in words:
+            value = next(words, "") if word in BIND_WITH_VALUE else ""
             if word in ("crt", "default-crt"):
                 certificates += map(BindCertificate, self._add_certificates(line, listener, value))
             elif word == "crt-list":
@@ -169,7 +184,10 @@ class BindReader:
                 options.pop("strict-sni", None)
             elif word not in ("ssl", "v4v6", "v6only"):
                 options[word] = value
+
+        # Each step removes the options that it converts. The rest get a note at the end.
         if has_tls and not listener.certificates:
+            # The listener is written as a comment, with placeholders for the user to fill in.
             listener.waits_for = "a certificate"
             listener.options["tls"] = {"cert": "tls/cert.pem", "key": "tls/key.pem"}
             self._notes.add(
@@ -180,100 +198,109 @@ class BindReader:
             listener.options["http2"] = True
         if options.pop("accept-proxy", None) is not None:
             listener.options["proxy_protocol"] = True
-        if (most := parse_number(options.pop("maxconn", ""))) is not None and most > 0:
-            listener.options["max_connections"] = most
+        if (limit := parse_number(options.pop("maxconn", ""))) is not None and limit > 0:
+            listener.options["max_connections"] = limit
         self._read_tls(line, listener, options)
+
         if self._is_http and has_tls and options.pop("strict-sni", None) is not None:
-            places = [Requests(listener, each) for each in hosts_without_certificate(certificates)]
-            what = f"bind {line.value} strict-sni"
+            refused = [
+                Requests(listener, conditions)
+                for conditions in hosts_without_certificate(certificates)
+            ]
+            quoted = f"bind {line.value} strict-sni"
             title = "strict-sni: refuse hosts without a certificate"
-            if places[0].conditions:
-                rule = LostRule(line.place, what, _ONLY_OTHER_HOSTS, places.copy, title=title)
+            # The first entry has no conditions, and so refuses everybody, if no names were found.
+            if refused[0].conditions:
+                rule = LostRule(line.place, quoted, _ONLY_OTHER_HOSTS, refused.copy, title=title)
             else:
-                instead = (
+                advice = (
                     "no certificate's names could be read: put the files there, and import again"
                 )
-                rule = LostRule(line.place, what, instead, places.copy)
+                rule = LostRule(line.place, quoted, advice, refused.copy)
             self._lost.append(rule)
         for word, value in options.items():
             self._note(line, word, value, listener)
 
     def _read_tls(self, line: Line, listener: ListenerDraft, options: dict[str, str]) -> None:
-        """Move the versions of TLS, and the demands on clients, from `options` to the listener."""
+        """Move the options for TLS versions and client certificates to the listener."""
         has_tls = "ssl" in line.words
-        flags = [options.pop(word) for word in options.keys() & _ONLY_TLS_1_3]
-        if (options.pop("ssl-min-ver", "") == "TLSv1.3" or flags) and has_tls:
+        tls_1_3_flags = [options.pop(word) for word in options.keys() & _ONLY_TLS_1_3]
+        if (options.pop("ssl-min-ver", "") == "TLSv1.3" or tls_1_3_flags) and has_tls:
             listener.options.setdefault("tls", {})["min_version"] = "1.3"
-        named = [options.pop(word) for word in ("ca-file", "ca-verify-file") if word in options]
+        ca_files = [options.pop(word) for word in ("ca-file", "ca-verify-file") if word in options]
         verify = options.pop("verify", "none")
-        revoked = options.pop("crl-file", "")
+        crl_file = options.pop("crl-file", "")
         if verify == "none" or not has_tls:
             return
-        if not named:
+        if not ca_files:
             self._note(line, "verify", verify, listener)
             return
-        authority = self._known.authorities / named[0]
+        authority = self._known.authorities / ca_files[0]
         tls = listener.options.setdefault("tls", {})
         tls["client_ca"] = str(authority)
         if verify == "optional":
             tls["client_verify"] = "optional"
-        if revoked:
-            tls["client_crl"] = str(self._known.authorities / revoked)
-        if named[1:]:
-            instead = f"add its certificates to {authority}"
-            self._notes.add(line.place, f"ca-verify-file {named[1]}", instead)
+        if crl_file:
+            tls["client_crl"] = str(self._known.authorities / crl_file)
+        if ca_files[1:]:  # `client_ca` is a single file.
+            advice = f"add its certificates to {authority}"
+            self._notes.add(line.place, f"ca-verify-file {ca_files[1]}", advice)
 
     def _note(self, line: Line, word: str, value: str, listener: ListenerDraft) -> None:
-        what = f"bind {line.words[1]} {word} {value}".rstrip()
-        instead = BIND_OPENING.get(word) or advice_for(BIND, word, f"bind: {word} {value}")
-        if instead and word not in BIND:
-            self._lost.append(LostRule(line.place, what, instead, lambda: [listener]))
-        elif instead:
+        """Add the note on an option that is not converted, unless it has no effect."""
+        quoted = f"bind {line.words[1]} {word} {value}".rstrip()
+        advice = BIND_OPENING.get(word) or advice_for(BIND, word, f"bind: {word} {value}")
+        if advice and word not in BIND:
+            # The option is unknown, or has kept clients out, so the whole listener fails closed.
+            self._lost.append(LostRule(line.place, quoted, advice, lambda: [listener]))
+        elif advice:
             if "ssl" not in line.words and word not in _ALSO_WITHOUT_TLS:
-                instead = NO_TLS
-            self._notes.add(line.place, what, instead)
+                advice = NO_TLS
+            self._notes.add(line.place, quoted, advice)
 
-    def _add_certificates(self, line: Line, listener: ListenerDraft, text: str) -> list[str]:
+    def _add_certificates(self, line: Line, listener: ListenerDraft, crt: str) -> list[str]:
         """Add the certificates of `crt`, which is a file or a folder, and return their files.
 
         The key of a certificate is in the same file or in FILE.key.
         """
-        if text in self._known.stored:
-            listener.add_certificate(line.place, *self._known.stored[text])
-            return [self._known.stored[text][0]]
-        path = self._known.certificates / text
+        if crt in self._known.stored:
+            listener.add_certificate(line.place, *self._known.stored[crt])
+            return [self._known.stored[crt][0]]
+        path = self._known.certificates / crt
         files = [path]
         try:
             if path.is_dir():
-                files = sorted(each for each in path.iterdir() if each.suffix in (".pem", ".crt"))
+                files = sorted(file for file in path.iterdir() if file.suffix in (".pem", ".crt"))
         except (OSError, ValueError):
-            pass
-        for each in files or [path]:
-            key = f"{each}.key"
+            pass  # `Draft.finish` adds a note on each certificate that cannot be read.
+        for file in files or [path]:
+            key = f"{file}.key"
             has_key = fits("listener.*.tls.key", key) and os.path.isfile(key)
-            listener.add_certificate(line.place, str(each), key if has_key else str(each))
-        return [str(each) for each in files]
+            listener.add_certificate(line.place, str(file), key if has_key else str(file))
+        return [str(file) for file in files]
 
     def _read_list(self, line: Line, listener: ListenerDraft, name: str) -> list[BindCertificate]:
         """Read the certificates of a `crt-list`, whose lines are `FILE [OPTIONS] NAMES`."""
         try:
             text = read_text(self._known.certificates / name)
         except UnreadableError as error:
-            instead = f"{error}; put the file there"
-            self._lost.append(LostRule(line.place, f"crt-list {name}", instead, lambda: [listener]))
+            # The list may have required client certificates, so the listener fails closed.
+            advice = f"{error}; put the file there"
+            self._lost.append(LostRule(line.place, f"crt-list {name}", advice, lambda: [listener]))
             return []
         certificates: list[BindCertificate] = []
-        for raw in text.split("\n"):
-            words = words_of(raw)
+        for entry in text.split("\n"):
+            words = words_of(entry)
             if not words:
                 continue
             files = self._add_certificates(line, listener, words[0])
             filters = " ".join(words[1:]).rpartition("]")[2].split()
-            certificates += [BindCertificate(each, filters) for each in files]
+            certificates += [BindCertificate(file, filters) for file in files]
+            # Stricter TLS options for single names are not converted, so fail closed here too.
             if re.search(
-                r"\[.*(?:verify\s+(?:required|optional)|-file|min-ver\s+TLSv1.3).*\]", raw
+                r"\[.*(?:verify\s+(?:required|optional)|-file|min-ver\s+TLSv1.3).*\]", entry
             ):
-                instead = "list these names with their `client_ca` in `hosts` of `tls`"
-                what = f"crt-list {name}: {raw}"
-                self._lost.append(LostRule(line.place, what, instead, lambda: [listener]))
+                advice = "list these names with their `client_ca` in `hosts` of `tls`"
+                quoted = f"crt-list {name}: {entry}"
+                self._lost.append(LostRule(line.place, quoted, advice, lambda: [listener]))
         return certificates

@@ -3,9 +3,10 @@
 For example, lines between `.if defined(TLS)` and `.endif` are kept only if `TLS` is set. See
 "Environment variables" and "Conditional blocks" in HAProxy's configuration manual.
 
-A branch is a *guess* if its condition depends on an unset variable or on HAProxy's build. A wrong
-guess must not silently admit clients. So a `DOUBTFUL` line marks each rule that admits clients in a
-guessed branch, and each rule that may refuse them in a branch that a guess has left out.
+If a condition depends on an unset variable or on how HAProxy was built, we can only guess which
+branch HAProxy took. A wrong guess must not silently admit clients. So a `DOUBTFUL` line, which
+makes the import fail closed, is emitted for each `allow` in a guessed branch, and for each rule
+that may refuse clients in a branch that a guess has left out.
 """
 
 import re
@@ -29,7 +30,9 @@ _ADDRESSES: Final = {"bind": 1, "nameserver": 2, "server": 2, "server-template":
 """The position of the address in each kind of line, where variables need no quotes."""
 
 _BRACED: Final = re.compile(rf"(?=\$\{{){VARIABLE.pattern}", re.ASCII)
+"""Matches only the variables that are written with braces, such as `${NAME}`."""
 _PREDICATE: Final = re.compile(r"\w+(?:\([^)]*\))?")
+"""Matches one predicate of a condition, such as `defined(TLS)`, or a number."""
 _REDUCED: Final = (
     *((r"\(([01])\)", r"\1"), ("!0", "1"), ("!1", "0")),
     *(("1&&1", "1"), ("[01]&&[01]", "0"), (r"(?<!&)0\|\|0(?!&)", "0")),
@@ -47,6 +50,7 @@ _is_code: Final = re.compile(
     r"(?:acl|backend|balance|bind|cookie|default_backend|frontend|http-re\w+|listen|log|maxconn|mode|"
     r"option|redirect|re[qs]\w+|server|stats|stick|tcp-re\w+|timeout|use_backend)\s"
 ).match
+"""Matches a comment that seems to be a disabled line of configuration."""
 
 
 def _is_prose(comment: str) -> bool:
@@ -56,14 +60,15 @@ def _is_prose(comment: str) -> bool:
 
 @dataclass(slots=True)
 class _Block:
-    """A conditional block of the file.
+    """One open `.if` … `.endif` block.
 
     Attributes:
         is_active: whether the lines of the current branch are in force.
-        was_active: whether those of any branch so far were.
-        left_out: the condition of the current branch, if it depends on the environment and did not
-            hold.
-        is_guess: whether HAProxy may have taken another branch, within the same section.
+        was_active: whether any branch so far has been in force.
+        left_out: the `.if` or `.elif` line of the current branch, if its condition depends on the
+            environment and did not hold; None otherwise, and once it has got its note.
+        is_guess: whether HAProxy may have taken another branch. It is reset when a section begins
+            in a branch that is left out.
     """
 
     is_active: bool
@@ -75,46 +80,50 @@ class _Block:
 def lines_of(
     text: str, start: SourceLine, variables: dict[str, str], notes: Notes
 ) -> Iterator[Line]:
-    """Yield the lines of a file that are in force; `start` is the first line.
+    """Yield the lines of a file that are in force; `start` is the position of its first line.
 
-    Directives such as `setenv` change `variables`. A block that is left out because of this
-    command's environment becomes a note.
+    Directives such as `setenv` change `variables`. A block that is left out because of the
+    environment of `meshlb import` gets a note.
     """
     blocks: list[_Block] = []
     comments_above: list[str] = []
-    for number, raw in enumerate(text.split("\n"), start.line):
-        words = words_of(raw, variables)
+    for number, raw_line in enumerate(text.split("\n"), start.line):
+        words = words_of(raw_line, variables)
         if not words:
-            comment_line = raw.strip(" \t\r#=*-")
+            # A blank line, or a ruler such as `#----`, detaches the comments above it from the next
+            # line.
+            comment_line = raw_line.strip(" \t\r#=*-")
             comments_above = [*comments_above, comment_line] if comment_line else []
             continue
         comment = " ".join(filter(_is_prose, comments_above))
         comments_above = []
+
         line = Line(SourceLine(start.file, number), tuple(words))
         if words[0] in (".if", ".elif", ".else", ".endif"):
-            _enter(blocks, line, raw, variables)
+            _enter(blocks, line, raw_line, variables)
         elif words[0].startswith("."):
-            continue  # The others print a message.
+            continue  # The other directives, such as `.warning`, only print a message.
         elif all(block.is_active for block in blocks):
             _set_variables(words, variables)
-            if (address_at := _ADDRESSES.get(words[0], len(words))) < len(words):
-                words[address_at] = filled_in(words[address_at], variables)
+            if (address_index := _ADDRESSES.get(words[0], len(words))) < len(words):
+                words[address_index] = filled_in(words[address_index], variables)
             # Elsewhere, `${NAME}` is usually a placeholder that another tool fills in first.
-            filled = tuple([filled_in(word, variables, _BRACED) for word in words])
+            expanded_words = tuple([filled_in(word, variables, _BRACED) for word in words])
+            # An `accept` that has no effect has no advice, and needs no marker.
             admits = action_of(line) in ("allow", "accept") and advice_on(line)
-            if admits and any(each.is_guess for each in blocks):
+            if admits and any(block.is_guess for block in blocks):
                 yield Line(line.place, (DOUBTFUL, " ".join(words[:2]), _GUESSED))
-            yield Line(line.place, filled, comment)
+            yield Line(line.place, expanded_words, comment)
         else:
             _note_left_out(blocks, notes)
             if words[0] in SECTIONS:  # The rules that follow belong to a section that is left out.
                 blocks[-1].is_guess = False
-            if all(each.is_active or each.is_guess for each in blocks) and may_refuse(line):
+            if all(block.is_active or block.is_guess for block in blocks) and may_refuse(line):
                 yield Line(line.place, (DOUBTFUL, " ".join(words[:2]), _GUESSED))
 
 
-def _enter(blocks: list[_Block], line: Line, raw: str, variables: Mapping[str, str]) -> None:
-    """Begin a branch of a block, or end the block."""
+def _enter(blocks: list[_Block], line: Line, raw_line: str, variables: Mapping[str, str]) -> None:
+    """Apply an `.if`, `.elif`, `.else` or `.endif` line to the stack of open `blocks`."""
     kind = line.words[0]
     if kind == ".if":
         blocks.append(_Block(is_active=False, was_active=False))
@@ -123,14 +132,20 @@ def _enter(blocks: list[_Block], line: Line, raw: str, variables: Mapping[str, s
     if kind == ".endif":
         blocks.pop()
         return
+
     block = blocks[-1]
-    condition = VARIABLE.sub(lambda each: each["default"] or "", " ".join(line.words[1:]))
+    # The variables that are still in the words are unset, so they stand for their default, or "".
+    condition = VARIABLE.sub(lambda match: match["default"] or "", " ".join(line.words[1:]))
     block.is_active = not block.was_active and (kind == ".else" or holds(condition, variables))
     block.was_active |= block.is_active
-    names = re.findall(r"(?:defined\(|\$\{?)(\w+)", raw)
-    block.is_guess |= bool(names - variables.keys() or re.search("version|feature|enabled", raw))
+
+    # The result is a guess if a variable is unset here, or if it depends on HAProxy's build.
+    variable_names = re.findall(r"(?:defined\(|\$\{?)(\w+)", raw_line)
+    block.is_guess |= bool(
+        variable_names - variables.keys() or re.search("version|feature|enabled", raw_line)
+    )
     is_left_out_by_environment = (
-        not block.was_active and _LOOKS_AT_VARIABLES.search(raw) is not None
+        not block.was_active and _LOOKS_AT_VARIABLES.search(raw_line) is not None
     )
     block.left_out = line if is_left_out_by_environment else None
 
@@ -139,11 +154,11 @@ def _note_left_out(blocks: Sequence[_Block], notes: Notes) -> None:
     """Add one note for the outermost inactive branch, if the environment has disabled it."""
     block = next(block for block in blocks if not block.is_active)
     if (line := block.left_out) is not None:
-        instead = (
+        advice = (
             "does not hold in the environment of this command, so the lines below it are left "
             "out: set the variables as for HAProxy, and import again"
         )
-        notes.about(line, instead)
+        notes.about(line, advice)
         block.left_out = None
 
 
@@ -161,14 +176,16 @@ def _set_variables(words: Sequence[str], variables: dict[str, str]) -> None:
                 del variables[name]
 
 
-def holds(test: str, variables: Mapping[str, str]) -> bool:
+def holds(condition: str, variables: Mapping[str, str]) -> bool:
     """Return whether the condition of a block holds for the newest HAProxy with all features."""
     # Replace each predicate by 0 or 1, then apply the tightest rewrite until none matches.
-    expression = _PREDICATE.sub(lambda each: str(int(_is_true(each[0], variables))), test)
+    expression = _PREDICATE.sub(
+        lambda predicate: str(int(_is_true(predicate[0], variables))), condition
+    )
     expression = re.sub(r"\s", "", expression)
-    before = ""
-    while expression != before:
-        before = expression
+    previous = ""
+    while expression != previous:
+        previous = expression
         for pattern, result in _REDUCED:
             expression, count = re.subn(pattern, result, expression)
             if count:
@@ -177,6 +194,7 @@ def holds(test: str, variables: Mapping[str, str]) -> bool:
 
 
 def _is_true(predicate: str, variables: Mapping[str, str]) -> bool:
+    """Evaluate one predicate, such as `streq(a,b)`, or a number; an unknown one is false."""
     name, _, rest = predicate.partition("(")
     arguments = rest.removesuffix(")").split(",")
     first, second = (*arguments, "")[:2]

@@ -1,7 +1,7 @@
-"""Converts HAProxy's health checks into the `health` of a pool.
+"""Converts HAProxy's health checks into the `health` of a pool, whose checks are called probes.
 
-Where a request cannot be carried over, the probe only connects; otherwise it would take down
-backends that work.
+If the request of a check cannot be converted, the probe only opens a connection. A different
+request could take down backends that work.
 """
 
 import re
@@ -33,22 +33,29 @@ _STEP_OPTIONS: Final = {
     "expect rstring": "expect_regex",
     "expect binary": "expect_hex",
 }
+"""The option of a `health.step` for each kind of `tcp-check` rule."""
 _BODY_OPTIONS: Final = {
     "string": "expect",
     "rstring": "expect_regex",
     "! string": "reject",
     "! rstring": "reject_regex",
 }
+"""The `health` option for each kind of `http-check expect` that tests the body."""
 _EXPECT_OPTIONS: Final = frozenset(
     ("comment", "error-status", "min-recv", "ok-status", "on-error", "on-success", "status-code")
 )
+"""The options that may precede the test in an `expect` line; each takes one value."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServerCheck:
-    """A checked `server` line: its parameters (`given`), and the port of its address.
+    """A `server` line that has `check`.
 
-    `options` belong to its meshlb backend, or to the pool if the line stands for several backends.
+    Attributes:
+        given: its parameters by name.
+        port: the port of its address.
+        options: the options of its meshlb backend, or of the pool if the line stands for several
+            backends.
     """
 
     given: Mapping[str, str]
@@ -56,22 +63,26 @@ class ServerCheck:
     options: Options
 
     def health_options(self, port: int | None, *, by_tls: bool) -> Options:
-        """Return the `health` options for a check that uses another port or scheme than requests.
+        """Return the `health` options by which a check's port or scheme differ from a request's.
 
         `port` and `by_tls` are the settings of the section for all its checks.
         """
         port = port or parse_number(self.given.get("port", "")) or self.port
-        is_own = self.given.keys().isdisjoint(("addr", "no-check-ssl", "port"))
-        by_tls |= "check-ssl" in self.given or ("ssl" in self.given and is_own)
-        asked: Options = {} if port == self.port else {"port": port}
+        # A check inherits the server's `ssl` only if it goes to the same address and port.
+        inherits_tls = self.given.keys().isdisjoint(("addr", "no-check-ssl", "port"))
+        by_tls |= "check-ssl" in self.given or ("ssl" in self.given and inherits_tls)
+        differences: Options = {} if port == self.port else {"port": port}
         if by_tls != ("ssl" in self.given):
-            asked["scheme"] = "https" if by_tls else "http"
-        return asked
+            differences["scheme"] = "https" if by_tls else "http"
+        return differences
 
 
-def without_replaced_rules(inherited: Sequence[Line], own: Sequence[Line]) -> Sequence[Line]:
-    """Return the lines `inherited` from `defaults`, minus check rules if `own` has any."""
-    if any(_is_rule(line) or line.words[:2] == ("option", "httpchk") for line in own):
+def without_replaced_rules(inherited: Sequence[Line], own_lines: Sequence[Line]) -> Sequence[Line]:
+    """Return the lines `inherited` from `defaults`, without check rules that are replaced.
+
+    A section that has a check rule or `option httpchk` in its `own_lines` inherits no check rules.
+    """
+    if any(_is_rule(line) or line.words[:2] == ("option", "httpchk") for line in own_lines):
         return [line for line in inherited if not _is_rule(line)]
     return inherited
 
@@ -93,40 +104,45 @@ def read_checks(
 ) -> None:
     """Make the probes of `pool` like the checks of its `servers`, of which there is at least one.
 
-    `lines` are those of the section; `notes` get the differences.
+    `lines` are those of the section. What cannot be converted goes to `notes`.
     """
     health = pool.options.setdefault("health", {})
-    kinds = [line for line in lines if _is_check(line)]
-    first = kinds[-1] if kinds else last_line(lines, "server") or lines[0]
+    type_lines = [line for line in lines if _is_check(line)]
+    # Without an `option` for the type of check, notes point to some other line of the section.
+    check_line = type_lines[-1] if type_lines else last_line(lines, "server") or lines[0]
     connect = last_line(lines, "http-check", "connect") or last_line(lines, "tcp-check", "connect")
-    words = () if connect is None else connect.words
-    if any("addr" in each.given for each in servers):
-        notes.add(first.place, f"{first.text} at another address", _ELSEWHERE)
+    connect_words = () if connect is None else connect.words
+    if any("addr" in server.given for server in servers):
+        notes.add(check_line.place, f"{check_line.text} at another address", _ELSEWHERE)
         return
-    kind = "" if not kinds else kinds[-1].words[1]
-    by_tls = "ssl" in words or kind == "ssl-hello-chk"
-    port = parse_number(after(words, "port"))
-    asked = [(each, each.health_options(port, by_tls=by_tls)) for each in servers]
-    if all(otherwise == asked[0][1] for _, otherwise in asked):
-        health |= asked[0][1]
+
+    # The port and the scheme go to the pool if all servers agree, and else to each backend.
+    kind = "" if not type_lines else type_lines[-1].words[1]
+    uses_tls = "ssl" in connect_words or kind == "ssl-hello-chk"
+    port = parse_number(after(connect_words, "port"))
+    by_server = [(server, server.health_options(port, by_tls=uses_tls)) for server in servers]
+    first_options = by_server[0][1]
+    if all(options == first_options for _, options in by_server):
+        health |= first_options
     else:
-        for each, otherwise in asked:
-            each.options.update({"health": otherwise} if otherwise else {})
+        for server, options in by_server:
+            server.options.update({"health": options} if options else {})
     if any(
-        otherwise.get("scheme") == "https" and each.given.get("verify", "none") != "none"
-        for each, otherwise in asked
+        options.get("scheme") == "https" and server.given.get("verify", "none") != "none"
+        for server, options in by_server
     ):
-        notes.about(first, "probes accept any certificate")
+        notes.about(check_line, "probes accept any certificate")
+
     if kind == "httpchk":
-        _read_page(kinds[-1], lines, health, notes)
+        _read_page(type_lines[-1], lines, health, notes)
     elif kind == "redis-check":
         health["step"] = [{"send": "*1\r\n$4\r\nPING\r\n", "expect": "+PONG"}]
     elif kind == "mysql-check":
-        health["step"] = mysql.login_steps(after(first.words, "user"))
+        health["step"] = mysql.login_steps(after(check_line.words, "user"))
     elif kind == "smtpchk":
-        hello = " ".join(first.words[2:4]) if first.words[3:] else "HELO localhost"
-        good = {"expect_regex": r"(?m)^2\d\d( [^\n]*|\r)\n"}
-        health["step"] = [good, {"send": f"{hello}\r\n", **good}, {"send": "QUIT\r\n"}]
+        hello = " ".join(check_line.words[2:4]) if check_line.words[3:] else "HELO localhost"
+        expect_2xx = {"expect_regex": r"(?m)^2\d\d( [^\n]*|\r)\n"}
+        health["step"] = [expect_2xx, {"send": f"{hello}\r\n", **expect_2xx}, {"send": "QUIT\r\n"}]
     elif kind == "tcp-check":
         _read_steps(lines, health, notes)
 
@@ -134,8 +150,9 @@ def read_checks(
 def _read_steps(lines: Sequence[Line], health: Options, notes: Notes) -> None:
     """Read the `tcp-check` lines, up to the first one that cannot be carried over."""
     rules = [line for line in lines if line.words[0] == "tcp-check" and line.value != "comment"]
-    if connects := [line for line in rules[1:] if line.value == "connect"]:
-        notes.about(connects[0], _CONNECTS)
+    # A probe makes only one connection, at its start.
+    if later_connects := [line for line in rules[1:] if line.value == "connect"]:
+        notes.about(later_connects[0], _CONNECTS)
         return
     for line in rules:
         kind = line.value
@@ -143,8 +160,8 @@ def _read_steps(lines: Sequence[Line], health: Options, notes: Notes) -> None:
         if kind == "connect":
             continue
         if kind == "expect":
-            match, value = _expectation(line)
-            kind = f"expect {match}"
+            expect_kind, value = _expectation(line)
+            kind = f"expect {expect_kind}"
         option = _STEP_OPTIONS.get(kind)
         if not (option and value.isascii() and fits(f"pool.*.health.step.*.{option}", value)):
             notes.about(line, "the probe ends before this line: complete `health.step`")
@@ -154,30 +171,39 @@ def _read_steps(lines: Sequence[Line], health: Options, notes: Notes) -> None:
 
 def _read_page(check: Line, lines: Sequence[Line], health: Options, notes: Notes) -> None:
     """Read the request of `option httpchk`, and what is expected of the response."""
-    given = check.words[2:]
-    method, path, *more = given if given[1:] else ("OPTIONS", "".join(given) or "/")
-    fields = _fields_in("".join(more))
-    sent = [line for line in lines if line.words[:2] == ("http-check", "send")]
-    for line in sent:
-        rest = line.words[2:]
-        method = after(rest, "meth") or method
-        path = after(rest, "uri") or path
-        at_fields = (at for at, word in enumerate(rest) if word == "hdr")
-        fields |= {"".join(rest[at + 1 : at + 2]).lower(): rest[at + 2 :][:1] for at in at_fields}
+    # The forms are `option httpchk [PATH]` and `option httpchk METHOD PATH [VERSION]`.
+    arguments = check.words[2:]
+    method, path, *version = arguments if arguments[1:] else ("OPTIONS", "".join(arguments) or "/")
+    fields = _fields_in("".join(version))
+
+    # `http-check send` overrides those, and has a header as `hdr NAME VALUE`.
+    send_lines = [line for line in lines if line.words[:2] == ("http-check", "send")]
+    for line in send_lines:
+        words = line.words[2:]
+        method = after(words, "meth") or method
+        path = after(words, "uri") or path
+        hdr_indexes = (at for at, word in enumerate(words) if word == "hdr")
+        fields |= {
+            "".join(words[at + 1 : at + 2]).lower(): words[at + 2 :][:1] for at in hdr_indexes
+        }
+
     host = "".join(fields.pop("host", ()))
-    own = ("connection", "content-length")
+    set_by_probe = ("connection", "content-length")
     request: Options = {
         "path": path,
         "method": "" if method == "GET" else method,
-        "headers": {name: "".join(value) for name, value in fields.items() if name not in own},
-        "body": after(sent[0].words, "body") if sent else "",
+        "headers": {
+            name: "".join(value) for name, value in fields.items() if name not in set_by_probe
+        },
+        "body": after(send_lines[0].words, "body") if send_lines else "",
     }
     request = {option: value for option, value in request.items() if value}
     if (
-        len(sent) > 1
+        len(send_lines) > 1
         or "path" not in request
-        or any(word.endswith("-lf") or "%[" in word for line in sent for word in line.words)
-        or re.search(r"\n\r?\n.", "".join(more))
+        # The request is computed by a log-format expression.
+        or any(word.endswith("-lf") or "%[" in word for line in send_lines for word in line.words)
+        or re.search(r"\n\r?\n.", "".join(version))  # A body follows the version and the headers.
         or not all(fits(f"pool.*.health.{option}", value) for option, value in request.items())
     ):
         notes.about(check, _CONNECTS)
@@ -186,48 +212,61 @@ def _read_page(check: Line, lines: Sequence[Line], health: Options, notes: Notes
     if fits("pool.*.health.host", host):
         health["host"] = host
     elif host:
-        instead = "set `health.host` to a valid host name"
-        notes.add(check.place, f"{check.text}: {host}", instead)
+        advice = "set `health.host` to a valid host name"
+        notes.add(check.place, f"{check.text}: {host}", advice)
     if expects := [line for line in lines if line.words[:2] == ("http-check", "expect")]:
         _read_expects(expects, health, notes)
 
 
 def _read_expects(expects: Sequence[Line], health: Options, notes: Notes) -> None:
     """Read `http-check expect`; with such lines, HAProxy accepts any status that none excludes."""
-    statuses, is_read = {*range(200, 600)}, False
+    statuses = {*range(200, 600)}
+    any_converted = False
     for line in expects:
         kind, pattern = _expectation(line)
+        # The response to HEAD has no body to test.
         option = None if health.get("method") == "HEAD" else _BODY_OPTIONS.get(kind)
-        if left := statuses & (_expected(kind, pattern) or set()):
-            statuses = left
-            is_read = True
+        if remaining := statuses & (_expected(kind, pattern) or set()):
+            statuses = remaining
+            any_converted = True
         elif option and option not in health and fits(f"pool.*.health.{option}", pattern):
-            health[option], is_read = pattern, True
+            health[option] = pattern
+            any_converted = True
         else:
             notes.about(line, _NOT_EXAMINED)
-    if is_read and statuses != {*range(200, 400)}:
-        firsts = sorted(each for each in statuses if each - 1 not in statuses)
-        lasts = sorted(each for each in statuses if each + 1 not in statuses)
+
+    # Unless the statuses are the default, write them as ranges, such as `200-299,301`.
+    if any_converted and statuses != {*range(200, 400)}:
+        range_starts = sorted(status for status in statuses if status - 1 not in statuses)
+        range_ends = sorted(status for status in statuses if status + 1 not in statuses)
         health["status"] = ",".join(
             str(first) if first == last else f"{first}-{last}"
-            for first, last in zip(firsts, lasts, strict=True)
+            for first, last in zip(range_starts, range_ends, strict=True)
         )
 
 
 def _fields_in(version: str) -> dict[str, Sequence[str]]:
-    """Return the header fields that follow the HTTP version, as HAProxy before 2.2 wanted them."""
-    named = (line.partition(":") for line in re.split(r"(?:\r|\\r)?(?:\n|\\n)", version)[1:])
-    return {name.strip().lower(): (value.strip(),) for name, _, value in named if name.strip()}
+    """Return the header fields that follow the HTTP version in `option httpchk`.
+
+    Before HAProxy 2.2, that was the only way to send any. Each value is a tuple of one string.
+    """
+    split_lines = (line.partition(":") for line in re.split(r"(?:\r|\\r)?(?:\n|\\n)", version)[1:])
+    return {
+        name.strip().lower(): (value.strip(),) for name, _, value in split_lines if name.strip()
+    }
 
 
 def _expectation(line: Line) -> tuple[str, str]:
     """Return the kind of an `expect` line, such as `string` or `! string`, and its pattern."""
-    rest = list(line.words[2:])
-    while rest and rest[0] in _EXPECT_OPTIONS:
-        del rest[:2]
-    is_negated = rest[:1] == ["!"]
-    kind, pattern, *_ = (*rest[is_negated:], "", "")
-    return "! " * is_negated + kind, with_ends_of_pcre(pattern) if kind == "rstring" else pattern
+    arguments = list(line.words[2:])
+    while arguments and arguments[0] in _EXPECT_OPTIONS:
+        del arguments[:2]
+    is_negated = arguments[:1] == ["!"]
+    test = arguments[1:] if is_negated else arguments
+    kind, pattern, *_ = (*test, "", "")
+    if kind == "rstring":
+        pattern = with_ends_of_pcre(pattern)
+    return ("! " if is_negated else "") + kind, pattern
 
 
 def _expected(kind: str, pattern: str) -> set[int] | None:
@@ -235,24 +274,24 @@ def _expected(kind: str, pattern: str) -> set[int] | None:
     is_negated = kind.startswith("! ")
     kind = kind.removeprefix("! ")
     if kind == "status":
-        found = _listed(pattern.split(","))
+        statuses = _listed(pattern.split(","))
     elif kind == "rstatus":
         try:
-            found = {status for status in range(100, 600) if is_found(pattern, str(status))}
+            statuses = {status for status in range(100, 600) if is_found(pattern, str(status))}
         except ExpressionError:
             return None
     else:
         return None
-    return {*range(100, 600)} - found if is_negated else found
+    return {*range(100, 600)} - statuses if is_negated else statuses
 
 
 def _listed(ranges: Iterable[str]) -> set[int]:
     """Return the statuses in `ranges` such as `200` and `200-299`."""
-    found: set[int] = set()
-    for each in ranges:
-        first, _, last = each.partition("-")
-        found.update(range(parse_number(first) or 0, (parse_number(last or first) or -1) + 1))
-    return found
+    statuses: set[int] = set()
+    for status_range in ranges:
+        first, _, last = status_range.partition("-")
+        statuses.update(range(parse_number(first) or 0, (parse_number(last or first) or -1) + 1))
+    return statuses
 
 
 def _is_check(line: Line) -> bool:

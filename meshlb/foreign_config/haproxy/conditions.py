@@ -1,16 +1,15 @@
 """Converts the conditions of HAProxy's rules, `acl`, `if` and `unless`, into criteria of routes.
 
-Tests that have the same result for all clients of a listener, such as its port and whether it uses
-TLS, are evaluated here. A test that no route can express becomes an `unknown` criterion, whose
-value is the advice for a note.
+`condition_of` is the entry point. It splits a condition into single tests, such as `path_beg /a`,
+and `_known` converts each; `routing.criteria` defines the result. Tests that have the same result
+for all clients of a listener, such as its port and whether it uses TLS, are evaluated here. A test
+that no route can express becomes an `unknown` criterion, whose value is the advice for a note to
+the user.
 
-Routing uses patterns that are easy to read, and may differ in case. Where access depends on a test,
-it becomes a regular expression instead, or `unknown`.
-
-`condition_of` is the entry point. It splits a condition into *tests*, such as `path_beg /a`, and
-`_known` converts each; `routing.criteria` defines the result. `method` mostly means HAProxy's match
-method (`-m beg`). The *bias* says in which direction a conversion may err: the test of a `deny` (1)
-may match more requests than in HAProxy, and that of an `allow` (-1) fewer. Negation flips it.
+Where a test only chooses a backend, it becomes a pattern that is easy to read, but may differ from
+HAProxy in upper and lower case. Where access depends on a test, it becomes a regular expression
+instead, or `unknown`. Even then a conversion may err on the safe side: the test of a `deny` may
+match more requests than in HAProxy, and that of an `allow` fewer (see `ClientContext.bias`).
 """
 
 import re
@@ -55,14 +54,18 @@ _SAMPLE: Final = re.compile(
     r"(?:_(?P<method>str|beg|end|dom|dir|reg|sub))?(?:\((?P<name>[^(),]*)(?:,(?P<index>-?1))?\))?",
     re.IGNORECASE,
 )
-"""Matches a sample: what a test examines, and how it compares that unless `-m` is given."""
+"""Matches a sample fetch of a text in the request, such as `path_beg` or `req.hdr(x-role,-1)`.
+
+The group "what" is the part of the request, and "method" is the match method, unless `-m` gives
+another. "index" selects the first (1) or the last (-1) value with that "name".
+"""
 
 _OPTION_OF_SAMPLE: Final = {
     **dict.fromkeys(("hdr", "fhdr"), "header"),
     "cook": "cookie",
     **dict.fromkeys(("url_param", "urlp"), "query"),
 }
-"""The option of a route for each kind of value in a request."""
+"""The option of a route that corresponds to each of HAProxy's fetches of a named value."""
 
 _AS_PATTERN: Final = {
     "str": "%s",
@@ -71,7 +74,7 @@ _AS_PATTERN: Final = {
     "sub": "*%s*",
     "found": "*",
 }
-"""The pattern of a route for a value, by the way in which HAProxy compares it."""
+"""The template of a route's wildcard pattern for each of HAProxy's match methods."""
 
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_*-]+(?:\.[A-Za-z0-9_*-]+)*", re.ASCII)
 
@@ -79,12 +82,15 @@ SAME_HOST: Final = frozenset({"lower", "host_only", "field(1,:)", "word(1,:)"})
 """Converters of a host that make no difference, because routes ignore its case and port."""
 
 SAME_PATH: Final = frozenset({"lower", "url_dec", "url_dec(0)"})
-"""Converters of a path that make no difference: `refuse` also catches other spellings of it."""
+"""Converters of a path that make no difference, because a route with `refuse` also matches other
+spellings of its path.
+"""
 
 _ROOT: Final = ("/", "/*", "/**")
 """Paths of routes that match every path."""
 
 _ALWAYS_WORDS: Final = frozenset({"TRUE", "HTTP", "WAIT_END"})
+"""The predefined ACLs that are treated as always true."""
 _METHODS: Final = ("CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "POST", "PUT", "TRACE")
 _is_method = re.compile(r"[A-Z][A-Z_-]{0,31}", re.ASCII).fullmatch
 _PREDEFINED: Final = {
@@ -99,9 +105,10 @@ _IDENTIFIES_CLIENT: Final = re.compile(
     r"(?:req\.|req_)?f?hdr(?:_\w+)?\((?:authorization|x-[\w-]*(?:auth|key|token|user|client)))",
     re.IGNORECASE,
 )
-"""Matches tests that identify a client."""
+"""Matches tests that identify a client, by its address, a login, a cookie or a token."""
 
 _OF_ADDRESS: Final = re.compile(r"src\b|\S*hdr_ip|\S*(?:-for|-ip|country)\b", re.IGNORECASE)
+"""Matches tests of the client's address, also as reported by a header, or of its country."""
 
 _OF_PLACE: Final = re.compile(
     r"url(?!p|_param)|base|query|method|dst|rand|http(?:_[\d.]+)?$|ssl_fc(?!_has_crt)|"
@@ -115,7 +122,11 @@ _OF_LOAD: Final = re.compile(
     r"(?:src,table_|sc\d?_|src_|[bf]e_|srv_|dst_|avg_|(?=queue))\w*?(?:rate|cur|cnt|conn|queue))"
     r"\S*(?: -m int)?(?P<below> l[te] | (?:eq )?0$)?"
 )
-"""Matches tests of rates, counters and the state of servers."""
+"""Matches tests of rates, counters and the state of servers.
+
+The group `spare` matches a measure of spare capacity, such as `nbsrv`. The group `below` matches if
+the test asks for a low value.
+"""
 
 _OF_REQUESTS: Final = re.compile(r"(?:req\.)?(?:cook|f?hdr|method|path|ur[il])")
 """Matches tests of HTTP requests, which a TCP listener cannot make."""
@@ -130,46 +141,61 @@ _WIDE: Final = "::ffff:0:0/96"
 
 
 Acls = dict[str, list[Line]]
-"""The `acl` lines of a section by name. A name holds if one of its lines does."""
+"""The `acl` lines of a section by name. An ACL matches if any of its lines does."""
+
+DENIES: Final = 1
+ALLOWS: Final = -1
+NEUTRAL: Final = 0
+"""What a rule does with the requests that match its test: deny them, allow them, or neither."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientContext:
-    """What all clients of a listener have in common. Conditions may name files in `directory`."""
+    """Everything besides its own words that decides how a condition is converted.
+
+    That is what all clients of the listener have in common, and what kind of rule the condition
+    belongs to. Files that a condition names are looked up in `directory`.
+    """
 
     has_tls: bool
     port: int
     directory: Path = Path("/")
     users: UserLists | None = None
-    """The sections `userlist`, if the rule may depend on a login."""
+    """The `userlist` sections; None if the rule cannot be converted into a login."""
     rates: frozenset[str] = frozenset()
     """The rate tests that can become limits, such as `sc_http_req_rate(0) gt 100`."""
     knows_address: bool = True
-    """Whether the address is still the client's own: no rule has replaced it."""
+    """Whether HAProxy's `src` is the address that routes see; a rule may have replaced it."""
     is_http: bool = True
     """Whether there are HTTP requests, rather than only TCP connections."""
     is_exact: bool = False
     """Whether access may depend on the tests, so that they must not be approximated."""
-    bias: int = 0
-    """1 if a match refuses, so that a test may match more; -1 if a match admits; else 0."""
+    bias: int = NEUTRAL
+    """The effect of a match on access, which says in which direction a conversion may err.
+
+    With `DENIES` a converted test may match more requests than in HAProxy, and with `ALLOWS` fewer.
+    """
     changed: str = ""
     """A regular expression for the tests whose results earlier rules may have changed."""
     counts_rates: bool = False
-    """Whether rates are tested; general counters then flag the clients above a rate."""
+    """Whether the frontend uses rates. A general-purpose counter (`gpc`) is then taken to flag the
+    clients above a rate.
+    """
 
     @property
     def opposite(self) -> "ClientContext":
-        """The context for a negated test."""
+        """The context for a negated test, in which `DENIES` and `ALLOWS` are swapped."""
         return replace(self, bias=-self.bias)
 
 
 def condition_of(words: Sequence[str], acls: Acls, client: ClientContext) -> Condition:
-    """Return the condition of a rule: `if A B or !C`, `unless A`, or none, which always holds."""
+    """Convert the `words` of a condition: `if A B or !C`, `unless A`, or none (always true)."""
     if not words:
         return ALWAYS
-    client = client.opposite if words[0] == "unless" else client
-    found = any_of(all_of(_terms(each, acls, client)) for each in _alternatives(words[1:]))
-    return negated(found) if words[0] == "unless" else found
+    if words[0] == "unless":
+        client = client.opposite
+    condition = any_of(all_of(_terms(terms, acls, client)) for terms in _alternatives(words[1:]))
+    return negated(condition) if words[0] == "unless" else condition
 
 
 def acls_of(lines: Sequence[Line]) -> Acls:
@@ -177,99 +203,119 @@ def acls_of(lines: Sequence[Line]) -> Acls:
 
     They include the names that HAProxy predefines, unless the section redefines them.
     """
-    found: Acls = {}
+    acls: Acls = {}
     for line in lines:
         if line.words[0] == "acl" and len(line.words) > 2:
-            found.setdefault(line.words[1], []).append(line)
+            acls.setdefault(line.words[1], []).append(line)
     for name, test in _PREDEFINED.items():
-        found.setdefault(name, [Line(SourceLine("", 0), ("acl", name, *test))])
-    return found
+        acls.setdefault(name, [Line(SourceLine("", 0), ("acl", name, *test))])
+    return acls
 
 
 def tests_in(lines: Iterable[Line], acls: Acls) -> Iterator[Sequence[str]]:
-    """Yield the tests in the conditions of `lines`, each without braces."""
+    """Yield the words of each test in the conditions of `lines`, from braces or a named ACL."""
     for line in lines:
-        start = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
-        rest = iter(() if start is None else line.words[start + 1 :])
-        for word in rest:
+        if_index = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
+        condition_words = iter(() if if_index is None else line.words[if_index + 1 :])
+        for word in condition_words:
             name = word.lstrip("!")
             if name == "{":
-                yield tuple(takewhile("}".__ne__, rest))
+                # This consumes the words up to the closing brace.
+                yield tuple(takewhile("}".__ne__, condition_words))
             elif name in acls:
                 yield from (acl.words[2:] for acl in acls[name])
 
 
 def _alternatives(words: Sequence[str]) -> list[list[str]]:
-    found: list[list[str]] = [[]]
+    """Split the words of a condition at each `or` and `||` outside braces."""
+    alternatives: list[list[str]] = [[]]
     in_braces = False
     for word in words:
+        # A `{` or `!{` opens the braces, and they stay open until a `}`.
         in_braces = word != "}" if in_braces else word.lstrip("!") == "{"
         if word.lower() in ("or", "||") and not in_braces:
-            found.append([])
+            alternatives.append([])
         else:
-            found[-1].append(word)
-    return found
+            alternatives[-1].append(word)
+    return alternatives
 
 
 def _terms(words: list[str], acls: Acls, client: ClientContext) -> Iterator[Condition]:
-    rest = iter(words)
+    """Yield the condition of each term: an ACL's name or `{ test }`, perhaps after a `!`."""
+    remaining_words = iter(words)
     is_negated = False
-    for word in rest:
+    for word in remaining_words:
         while word.startswith("!"):
             is_negated = not is_negated
             word = word[1:]
         if not word:
-            continue
-        own = client.opposite if is_negated else client
+            continue  # A `!` on its own negates the next word.
+        term_context = client.opposite if is_negated else client
         if word == "{":
-            term = _test([*takewhile("}".__ne__, rest)], own)
+            term = _test([*takewhile("}".__ne__, remaining_words)], term_context)
         elif word in acls:
-            term = any_of(_test(line.words[2:], own) for line in acls[word])
-        elif word == "HTTP" and client.bias and not client.is_http:
-            term = unknown(word, own)
+            term = any_of(_test(line.words[2:], term_context) for line in acls[word])
+        elif word == "HTTP" and client.bias != NEUTRAL and not client.is_http:
+            # A TCP listener cannot tell whether a client speaks HTTP.
+            term = unknown(word, term_context)
         elif word in _ALWAYS_WORDS or word == "FALSE":
             term = NEVER if word == "FALSE" else ALWAYS
         else:
-            term = unknown(word, own)
+            term = unknown(word, term_context)
         yield negated(term) if is_negated else term
         is_negated = False
 
 
 def _test(words: Sequence[str], client: ClientContext) -> Condition:
     """Return the condition of one test, such as `hdr(host) -i shop.example` or `ssl_fc`."""
-    shown = " ".join(words)
-    if names := unset_in(words):
-        return unknown(shown, client, unset("HAProxy", *names))
-    if client.changed and re.search(client.changed, shown, re.IGNORECASE):
-        instead = f"`{shown}` tests the request after a change, but routes match what clients send"
-        return unknown(shown, client, instead)
+    test_text = " ".join(words)
+    if unset_names := unset_in(words):
+        return unknown(test_text, client, unset("HAProxy", *unset_names))
+    if client.changed and re.search(client.changed, test_text, re.IGNORECASE):
+        advice = (
+            f"`{test_text}` tests the request after a change, but routes match what clients send"
+        )
+        return unknown(test_text, client, advice)
     try:
-        found = _known(words, client)
+        condition = _known(words, client)
     except UnreadableError as error:
-        return unknown(shown, client, f"{error}; put the file there, and import again")
-    return unknown(shown, client) if found is None else found
+        return unknown(test_text, client, f"{error}; put the file there, and import again")
+    return unknown(test_text, client) if condition is None else condition
 
 
-def unknown(test: str, client: ClientContext, instead: str = "") -> Condition:
-    """Return the criterion for a test that routes cannot express.
+def unknown(test: str, client: ClientContext, advice: str = "") -> Condition:
+    """Return a condition with one `unknown` criterion, for a test that routes cannot express.
 
-    Its name is a kind and the bias, as in `who 1`. The kind is `address`, `who` (the client's
-    identity), `load` (true only in overload or failure), or empty. The bias keeps a test from
+    The criterion's value is the advice for a note: `advice`, or else a default text. Its name is
+    the kind of test and the `bias`, as in `who 1`. The kind is `address`, `who` (the client's
+    identity), `load` (true only in overload or failure), or empty. The number keeps a test from
     cancelling out its negation in another rule.
     """
-    usual = f"routes cannot test `{test}`; left out"
+    default_advice = f"routes cannot test `{test}`; left out"
     if re.search(r"\bx-forwarded-|\bforwarded\)", test, re.IGNORECASE):
-        usual = (
+        default_advice = (
             f"list the proxies in front in `trusted_proxies` instead of testing `{test}`; left out"
         )
-    kind = "address" if _OF_ADDRESS.match(test) else "" if _OF_PLACE.match(test) else "who"
+
+    if _OF_ADDRESS.match(test):
+        kind = "address"
+    elif _OF_PLACE.match(test):
+        kind = ""
+    else:
+        kind = "who"
+
     holds = True
-    load = _OF_LOAD.match(test.replace("get_gp", "rate") if client.counts_rates else test)
-    if load and not re.search(r"(?:req|conn)_\S+ (?:gt 0|ge [01])$", test):  # These always hold.
-        # Overload is spare capacity below a bound, or a counter above a bound.
+    # A general-purpose counter, as in `sc0_get_gpc0`, may flag the clients above a rate.
+    load_match = _OF_LOAD.match(test.replace("get_gp", "rate") if client.counts_rates else test)
+    # A test for at least one request or connection always holds, so it is no sign of overload.
+    if load_match and not re.search(r"(?:req|conn)_\S+ (?:gt 0|ge [01])$", test):
+        # Overload is spare capacity below a bound, or a counter above a bound. A test for the
+        # opposite becomes a negated criterion.
         kind = "load"
-        holds = bool(load["spare"]) == bool(load["below"])
-    return one_of([Criterion("unknown", instead or usual, f"{kind} {client.bias}", holds=holds)])
+        holds = bool(load_match["spare"]) == bool(load_match["below"])
+    return one_of(
+        [Criterion("unknown", advice or default_advice, f"{kind} {client.bias}", holds=holds)]
+    )
 
 
 def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
@@ -281,26 +327,34 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
     if not words:
         return None
     if (text := " ".join(words)) in client.rates:
-        return one_of([Criterion("over", text)])
+        return one_of([Criterion("over", text)])  # The client is over a rate limit.
+
+    # The first word is a sample fetch and its converters, separated by commas outside parentheses.
     sample, *converters = re.findall(r"(?:[^,(]|\([^)]*\))+", words[0]) or [""]
     if not client.is_http and _OF_REQUESTS.match(sample):
         return None if client.is_exact else NEVER
     arguments = arguments_of(words[1:])
-    if arguments is None or (client.bias < 0 and re.search(" -f .* -[im]( |$)", text)):
-        return None  # A flag does not apply to the files before it.
-    if text in ("ssl_fc", "ssl_fc,not"):
+    # In HAProxy, `-i` and `-m` do not apply to the pattern files before them. Here they would, so
+    # an `allow` could match too much.
+    if arguments is None or (client.bias == ALLOWS and re.search(" -f .* -[im]( |$)", text)):
+        return None
+
+    if text in ("ssl_fc", "ssl_fc,not"):  # The converter `not` inverts the result.
         return ALWAYS if client.has_tls != bool(converters) else NEVER
     values = arguments.values
-    if client.users is not None and (admitted := client.users.taken_by(words)) is not None:
-        return one_of([Criterion("login", admitted)])
+    if client.users is not None and (admitted_users := client.users.taken_by(words)) is not None:
+        return one_of([Criterion("login", admitted_users)])
     if text in ("always_true", "always_false"):
         return ALWAYS if sample == "always_true" else NEVER
+
+    # This extends `arguments.values` in place, so the functions below see the files' patterns too.
     values += [value for file in arguments.files for value in patterns_in(file, client.directory)]
     if arguments.files and not values:
-        return NEVER
+        return NEVER  # An empty list of patterns matches nothing.
     if words[0] == "dst_port" and values and all(value.isdigit() for value in values):
         return ALWAYS if str(client.port) in values else NEVER
-    if sample.startswith(("ssl_c_verify", "ssl_fc_sni")) and client.bias and not client.has_tls:
+    needs_tls = sample.startswith(("ssl_c_verify", "ssl_fc_sni"))
+    if needs_tls and client.bias != NEUTRAL and not client.has_tls:
         return NEVER
     if sample.startswith(("ssl_c_", "ssl_fc_has_crt")) and client.is_http:
         return _of_certificate(words[0].lower(), arguments)
@@ -317,125 +371,175 @@ def _known(words: Sequence[str], client: ClientContext) -> Condition | None:
 def _of_text(
     match: re.Match[str], converters: list[str], arguments: "AclArguments", client: ClientContext
 ) -> Condition | None:
-    """Return the condition of a test of the host, the path, or a named value; see `_SAMPLE`."""
-    what = match["what"]
+    """Convert a test of the host, the path, a header, a cookie or a query parameter.
+
+    `match` is the result of `_SAMPLE`. Returns None if routes cannot express the test.
+    """
+    fetch = match["what"]
     name = (match["name"] or "").lower()
     values = arguments.values
     method = arguments.method or match["method"] or "str"
     ignores_case = arguments.ignores_case or "lower" in converters
     is_exact = client.is_exact and client.is_http
-    if client.bias < 0 and ignores_case and not arguments.ignores_case:
-        values = [each for each in values if not re.search(r"(?<!\\)[A-Z]", each)]
-    if "sni" in what and client.bias:
-        return None  # A client may send another name in its request.
-    if "sni" in what or (what == "hdr" and name == "host"):
-        is_same = SAME_HOST.issuperset(converters)
-        found = _hosts(method, values, is_exact=is_exact) if is_same else None
-        has_port = {*converters} <= {"lower"}
+    is_access_rule = client.bias != NEUTRAL
+    if client.bias == ALLOWS and ignores_case and not arguments.ignores_case:
+        # After `lower` without `-i`, a value with capitals never matches in HAProxy. It must not
+        # admit anybody here either.
+        values = [value for value in values if not re.search(r"(?<!\\)[A-Z]", value)]
+
+    # Routes test Host in place of the SNI name, but a client may send different names in the two.
+    if "sni" in fetch and is_access_rule:
+        return None
+    if "sni" in fetch or (fetch == "hdr" and name == "host"):
+        converters_are_harmless = SAME_HOST.issuperset(converters)
+        condition = _hosts(method, values, is_exact=is_exact) if converters_are_harmless else None
+        sample_has_port = {*converters} <= {"lower"}
         # HAProxy sees the port in Host, and a route's `host` does not. So an access rule may have
         # to fall through, and test Host like any other header.
-        if not (has_port and (client.bias < 0 or (client.bias and found is None))):
-            return found
-    if what == "path" or (what == "url" and (method == "beg" or (method == "str" and client.bias))):
+        needs_header_test = sample_has_port and (
+            client.bias == ALLOWS or (is_access_rule and condition is None)
+        )
+        if not needs_header_test:
+            return condition
+
+    url_test_begins_with_path = method == "beg" or (method == "str" and is_access_rule)
+    if fetch == "path" or (fetch == "url" and url_test_begins_with_path):
         if not SAME_PATH.issuperset(converters):
             return None
         if not is_exact:
             return _paths(method, values, ignores_case=ignores_case)
         if {*converters} - {"lower"} and re.search(r"(?a)[^\w/.~-]", "".join(values)):
-            # Only expressions see `%3A` as `:`.
-            method, values = "reg", [_expression(method, each) for each in values]
+            # The test uses `url_dec`, and only a route's regular expression sees `%3A` as `:`.
+            values = [_expression(method, value) for value in values]
+            method = "reg"
         return any_of(
-            _exact_path(what, method, v, client, ignores_case=ignores_case) for v in values
+            _exact_path(fetch, method, value, client, ignores_case=ignores_case) for value in values
         )
-    option = _OPTION_OF_SAMPLE.get(what, "")
+
+    # What remains is a header, a cookie or a query parameter.
+    option = _OPTION_OF_SAMPLE.get(fetch, "")
     if (
         {*converters} - {"lower"}
         or not (option and name)
-        or name.startswith(("x-forwarded", "forwarded"))
+        or name.startswith(("x-forwarded", "forwarded"))  # `trusted_proxies` handles these.
     ):
         return None
-    if (option, method) == ("cookie", "found") and client.bias < 0:
-        method, values = "reg", ["."]  # HAProxy may miss an empty cookie.
+    if (option, method) == ("cookie", "found") and client.bias == ALLOWS:
+        # HAProxy may miss an empty cookie, so require at least one character.
+        method = "reg"
+        values = ["."]
+    # Wildcard patterns ignore case, which is too lax for a token or another credential.
     is_secret = _IDENTIFIES_CLIENT.match(match[0]) is not None and not ignores_case
-    if method == "found" or not (is_exact or is_secret or method == "reg"):
-        found = _named_values(option, match["name"], method, values)
+    needs_regex = is_exact or is_secret or method == "reg"
+    if method == "found" or not needs_regex:
+        condition = _named_values(option, match["name"], method, values)
     else:
-        found = _any(
-            _exact_value(match, method, v, client, ignores_case=ignores_case) for v in values
+        condition = _any(
+            _exact_value(match, method, value, client, ignores_case=ignores_case)
+            for value in values
         )
-    if found and option == "query" and client.bias > 0:
-        return any_of([found, unknown("", client, _SEMICOLONS)])
-    return found
+    if condition and option == "query" and client.bias == DENIES:
+        # HAProxy also finds a parameter after `;`, and routes do not.
+        return any_of([condition, unknown("", client, _SEMICOLONS)])
+    return condition
 
 
 def _expression(method: str, value: str, start: str = "^", end: str = "$") -> str:
-    """Return a regular expression for a comparison, with these anchors; empty if there is none."""
+    """Return a regular expression that matches `value` as HAProxy's match `method` does.
+
+    `start` and `end` are used in place of the anchors `^` and `$`. The result is empty if the
+    method is not supported.
+    """
     if method == "reg":
         anchors = {"^": start, "$": end}
-        return re.sub(r"\\.|\[\^?.[^]]*\]|[$^]", lambda at: anchors.get(at[0], at[0]), value)
-    text = re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", value)
-    forms = {"str": start + text + end, "beg": start + text, "end": text + end, "sub": text}
-    forms["dir"] = f"(?:{start}|[/?]){text.strip('/')}(?:[/?]|{end})"
-    forms["dom"] = f"(?:{start}|[/?.:]){re.escape(value.strip('/?.:'))}(?:[/?.:]|{end})"
-    return forms.get(method, "")
+        # Escapes and character classes are matched too, so that a `^` or `$` in them stays.
+        return re.sub(
+            r"\\.|\[\^?.[^]]*\]|[$^]", lambda token: anchors.get(token[0], token[0]), value
+        )
+    escaped = re.sub(r"[\\.+*?()|\[\]{}^$]", r"\\\g<0>", value)
+    regexes = {
+        "str": start + escaped + end,
+        "beg": start + escaped,
+        "end": escaped + end,
+        "sub": escaped,
+    }
+    regexes["dir"] = f"(?:{start}|[/?]){escaped.strip('/')}(?:[/?]|{end})"
+    regexes["dom"] = f"(?:{start}|[/?.:]){re.escape(value.strip('/?.:'))}(?:[/?.:]|{end})"
+    return regexes.get(method, "")
 
 
 def _exact_path(
-    what: str, method: str, value: str, client: ClientContext, *, ignores_case: bool
+    fetch: str, method: str, value: str, client: ClientContext, *, ignores_case: bool
 ) -> Condition:
-    """Return the condition that the `path` or `url` matches one value."""
-    doubt = unknown(f"{what} -m {method} {value}", client)
-    if what == "url" and ("?" in value or method == "str"):
-        path = _exact_path(
+    """Return the exact condition that the `path` or `url` matches one value, or else `unknown`."""
+    unconvertible = unknown(f"{fetch} -m {method} {value}", client)
+    if fetch == "url" and ("?" in value or method == "str"):
+        # The test also depends on the query. Only its path can be converted.
+        path_condition = _exact_path(
             "path", "str", value.partition("?")[0], client, ignores_case=ignores_case
         )
-        return all_of([path, doubt])
-    text = _expression(method, value)
-    # Routes see the path without dot segments and escapes.
-    is_normalised = re.search(r"\\\.(?:\\\.|\{2|\+|/)", text.replace("[.]", r"\."))
-    if not text or is_normalised or (what == "url" and not value.startswith("/")):
-        return doubt
+        return all_of([path_condition, unconvertible])
+
+    regex = _expression(method, value)
+    # Routes see the normalised path, so they cannot test for dot segments (`..`, `./`).
+    tests_dot_segment = re.search(r"\\\.(?:\\\.|\{2|\+|/)", regex.replace("[.]", r"\."))
+    if not regex or tests_dot_segment or (fetch == "url" and not value.startswith("/")):
+        return unconvertible
+
+    # Prefer a plain `path` to a regular expression where that is exact too.
     is_plain = method in ("str", "beg") and fits("listener.*.routes.*.path", value)
-    if is_plain and not (ignores_case and value != "/") and not re.search(r"\*|//", value):
-        return _paths(method, [value], ignores_case=False) or doubt
-    if "%" in value and (client.bias or method in ("dir", "end", "sub")):
-        return doubt
-    return paths_of(text, ignores_case=ignores_case) or doubt
+    must_ignore_case = ignores_case and value != "/"
+    if is_plain and not must_ignore_case and not re.search(r"\*|//", value):
+        return _paths(method, [value], ignores_case=False) or unconvertible
+    if "%" in value and (client.bias != NEUTRAL or method in ("dir", "end", "sub")):
+        return unconvertible  # Routes match the decoded path, so they cannot test for an escape.
+    return paths_of(regex, ignores_case=ignores_case) or unconvertible
 
 
 def _exact_value(
     match: re.Match[str], method: str, value: str, client: ClientContext, *, ignores_case: bool
 ) -> Condition | None:
-    """Return the condition that a header, a cookie or a parameter matches one value.
+    """Return the exact condition that a header, a cookie or a parameter matches one value.
 
-    `hdr` tests each element of a list. Routes also see a repeated header as a list.
+    `match` is the result of `_SAMPLE`. Returns None if routes cannot express the test.
     """
     option = _OPTION_OF_SAMPLE[match["what"]]
     name = match["name"]
     index = match["index"]
-    text = _expression(method, value)
-    is_list = client.is_exact and (client.bias >= 0 or match["what"] == "hdr")
-    if option == "header" and is_list and name.lower() != "host":
+    regex = _expression(method, value)
+    # HAProxy's `hdr` tests each element of a comma-separated list, and `fhdr` each occurrence of
+    # the header. Routes see a repeated header as one list, so the anchors must accept commas. An
+    # `allow` with `fhdr` keeps the strict anchors, because it must not match too much.
+    tests_each_element = client.is_exact and (client.bias != ALLOWS or match["what"] == "hdr")
+    if option == "header" and tests_each_element and name.lower() != "host":
         start = "^" if index == "1" else r"(?:^|,\s*)"
         end = "$" if index == "-1" else r"(?:\s*,|$)"
-        text = _expression(method, value, start, end)
-        if client.bias < 0 and ((index and method != "str") or (method != "reg" and "," in value)):
+        regex = _expression(method, value, start, end)
+        may_match_other_element = index and method != "str"
+        spans_elements = method != "reg" and "," in value
+        if client.bias == ALLOWS and (may_match_other_element or spans_elements):
             return None
-    elif option == "cookie" and client.bias > 0 and text:  # A comma also ends a cookie.
+    elif option == "cookie" and client.bias == DENIES and regex:
+        # For HAProxy a comma also ends a cookie, so search the whole Cookie header.
         start = rf"(?:^|[;,])\s*{re.escape(name)}\s*=\s*"
-        text = _expression(method, value, start, r"\s*(?:[;,]|$)")
-        text = text if start in text else f"{start}[^;,]*(?:{text})"
-        option, name = "header", "Cookie"
-    return values_of(option, name, text, ignores_case=ignores_case) if text else None
+        regex = _expression(method, value, start, r"\s*(?:[;,]|$)")
+        if (
+            start not in regex
+        ):  # An expression without a start anchor still lacks the cookie's name.
+            regex = f"{start}[^;,]*(?:{regex})"
+        option = "header"
+        name = "Cookie"
+    return values_of(option, name, regex, ignores_case=ignores_case) if regex else None
 
 
 def _any(conditions: Iterable[Condition | None]) -> Condition | None:
     """Return the OR of `conditions`; None if any is None, which means inexpressible."""
-    found = list(conditions)
-    return None if None in found else any_of(each for each in found if each is not None)
+    parts = list(conditions)
+    return None if None in parts else any_of(part for part in parts if part is not None)
 
 
 def _of_certificate(sample: str, arguments: "AclArguments") -> Condition | None:
+    """Convert a test of the client's certificate; return None if routes cannot express it."""
     values = arguments.values
     if sample in ("ssl_c_used", "ssl_fc_has_crt"):
         return (
@@ -447,51 +551,67 @@ def _of_certificate(sample: str, arguments: "AclArguments") -> Condition | None:
     if compare is None or sample not in OF_HAPROXY or not values:
         return None
     try:
-        name = OF_HAPROXY[sample]
+        field_name = OF_HAPROXY[sample]
         ignores_case = arguments.ignores_case
-        found = _any(compare(name, each, ignores_case=ignores_case) for each in values)
+        condition = _any(compare(field_name, value, ignores_case=ignores_case) for value in values)
     except ExpressionError:
         return None
-    # Give up on a pattern that matches "": in HAProxy it does not match a missing sample.
-    return found if found is not None and len(found) <= len(values) else None
+    # Give up on a pattern that matches "", which shows as an extra case for clients without the
+    # field. In HAProxy it does not match a missing sample.
+    return condition if condition is not None and len(condition) <= len(values) else None
 
 
 def _networks(arguments: "AclArguments") -> Condition | None:
-    found = [network(value) for value in arguments.values]
-    known = tuple(sorted({each for each in found if each is not None}))
-    if arguments.method not in ("", "ip") or None in found or not known:
+    """Convert a test of `src`; return None unless all of its values are addresses or networks."""
+    parsed = [network(value) for value in arguments.values]
+    networks = tuple(sorted({candidate for candidate in parsed if candidate is not None}))
+    if arguments.method not in ("", "ip") or None in parsed or not networks:
         return None
-    if common(known, [_WIDE]):
-        known = tuple(sorted({*known, "0.0.0.0/0"}))
-    return one_of([Criterion("from", known)])
+    if common(networks, [_WIDE]):
+        networks = tuple(sorted({*networks, "0.0.0.0/0"}))
+    return one_of([Criterion("from", networks)])
 
 
 def _methods(arguments: "AclArguments") -> Condition | None:
+    """Convert a test of the HTTP method; return None unless it compares whole strings."""
     if arguments.method not in ("", "str"):
         return None
-    taken = arguments.values
+    names = arguments.values
     if arguments.ignores_case:  # HAProxy ignores case only for methods that it does not know.
-        taken = [each if each.upper() in _METHODS else each.upper() for each in taken]
-    known = tuple(dict.fromkeys(filter(_is_method, taken)))
-    return one_of([Criterion("method", known)]) if known else NEVER
+        names = [name if name.upper() in _METHODS else name.upper() for name in names]
+    valid_names = tuple(dict.fromkeys(filter(_is_method, names)))
+    return one_of([Criterion("method", valid_names)]) if valid_names else NEVER
 
 
 def _named_values(option: str, name: str, method: str, values: Sequence[str]) -> Condition | None:
-    """Return the condition of a test of a header field, a cookie or a query parameter."""
-    form = _AS_PATTERN.get(method)
-    if form and name.lower() == "connection":
-        form = "*%s*"  # The value of this field is a list.
+    """Convert a test of a header field, a cookie or a query parameter into wildcard patterns.
+
+    Returns None if such a pattern cannot express the match method or one of the values.
+    """
+    template = _AS_PATTERN.get(method)
+    if template and name.lower() == "connection":
+        template = "*%s*"  # The value of this field is a list.
     values = [""] if method == "found" else values
-    if not (option and form) or any("*" in each or not each.isprintable() for each in values):
+    if not (option and template) or any(
+        "*" in value or not value.isprintable() for value in values
+    ):
         return None
     return one_of(
-        Criterion(option, form % value if "%s" in form else form, name) for value in values
+        Criterion(option, template % value if "%s" in template else template, name)
+        for value in values
     )
 
 
 @dataclass(slots=True)
 class AclArguments:
-    """The arguments after the sample of a test."""
+    """The flags and patterns that follow the sample fetch in a test.
+
+    Attributes:
+        values: the patterns to compare the sample with.
+        files: the files with further patterns, from `-f`.
+        method: the match method from `-m`, such as `beg`; empty if there is none.
+        ignores_case: whether the test has `-i`.
+    """
 
     values: list[str]
     files: list[str]
@@ -501,88 +621,102 @@ class AclArguments:
 
 def arguments_of(words: Sequence[str]) -> AclArguments | None:
     """Return the flags and values of a test; None if it has an unsupported flag."""
-    found = AclArguments(list(words), [])
-    rest = found.values
-    while rest and re.fullmatch(r"-[a-zA-Z-]", rest[0]):
-        flag = rest.pop(0)
-        if flag == "-m" and rest:
-            found.method = rest.pop(0)
-        elif flag == "-f" and rest:
-            found.files.append(rest.pop(0))
+    arguments = AclArguments(list(words), [])
+    # The flags are popped from this list, which leaves the patterns.
+    remaining_words = arguments.values
+    while remaining_words and re.fullmatch(r"-[a-zA-Z-]", remaining_words[0]):
+        flag = remaining_words.pop(0)
+        if flag == "-m" and remaining_words:
+            arguments.method = remaining_words.pop(0)
+        elif flag == "-f" and remaining_words:
+            arguments.files.append(remaining_words.pop(0))
         elif flag == "-i":
-            found.ignores_case = True
+            arguments.ignores_case = True
         elif flag == "--":
             break
-        elif flag != "-n":
+        elif flag != "-n":  # `-n` only forbids DNS look-ups.
             return None
-    return found
+    return arguments
 
 
 def _hosts(method: str, values: Sequence[str], *, is_exact: bool) -> Condition | None:
+    """Convert a test of the host into host patterns; return None if they cannot express it.
+
+    In these patterns, `**.example.com` matches the subdomains at any depth.
+    """
     if method == "reg":
         return _any(map(hosts_of, values))
     patterns: dict[str, None] = {}
     for value in values:
         host = re.sub(r":\d+\Z", "", value.lower())  # Routes match a host on all ports.
         if method == "end" and host.startswith("."):
-            found = [f"**{host}"]
+            host_patterns = [f"**{host}"]
         elif method == "end" and is_exact:
-            found = [f"*{host}"]
+            host_patterns = [f"*{host}"]
         elif method in ("dom", "end") and "." in host and not is_exact:
-            found = [host, f"**.{host}"]
+            host_patterns = [host, f"**.{host}"]
         elif method == "dom":
-            found = [host, f"{host}.*", f"**.{host}", f"*.{host}.*"]
+            host_patterns = [host, f"{host}.*", f"**.{host}", f"*.{host}.*"]
         elif method in ("str", "beg", "sub"):
-            found = [_AS_PATTERN[method] % host]
+            host_patterns = [_AS_PATTERN[method] % host]
         else:
             return None
         if "*" in host or not host:
-            return None
-        patterns |= dict.fromkeys(found)
+            return None  # A route would take a literal `*` for a wildcard.
+        patterns |= dict.fromkeys(host_patterns)
     if not all(map(_HOST_NAME.fullmatch, patterns)):
         return None
-    return one_of(Criterion("host", each) for each in patterns)
+    return one_of(Criterion("host", pattern) for pattern in patterns)
 
 
 def _paths(method: str, values: Sequence[str], *, ignores_case: bool) -> Condition | None:
+    """Convert a test of the path into paths of routes; return None if they cannot express it."""
     if method == "reg":
         return _any(paths_of(value, ignores_case=ignores_case) for value in values)
-    found: list[Condition] = []
+    conditions: list[Condition] = []
     for value in values:
-        own = _patterns(method, value, ignores_case=ignores_case)
-        if not own:
+        route_paths = _patterns(method, value, ignores_case=ignores_case)
+        if not route_paths:
             return None
-        if any(text in _ROOT and not is_exact for text, is_exact in own):
+        if any(text in _ROOT and not is_exact for text, is_exact in route_paths):
             return ALWAYS
-        found.append(
+        conditions.append(
             one_of(
                 _path_of(text, is_exact=is_exact, asked=value, ignores_case=ignores_case)
-                for text, is_exact in own
+                for text, is_exact in route_paths
             )
         )
-    return any_of(found)
+    return any_of(conditions)
 
 
 def _path_of(text: str, *, is_exact: bool, asked: str, ignores_case: bool) -> Criterion:
-    """Return the criterion for a path.
+    """Return the criterion for the route's path `text`, which was made from HAProxy's `asked`.
 
-    In routes only globs ignore case. If HAProxy's test differs, a `counterexample` is recorded.
+    A route ignores case only if its path is a glob. If HAProxy's test differs in that, the
+    criterion gets a `counterexample`: a spelling for which the two disagree.
     """
     has_letters = re.search("[A-Za-z]", asked) is not None
-    is_same = not has_letters or ignores_case == (is_pattern(text) and not is_exact)
-    sample = sample_of(text) if "*" in text else text
-    counterexample = (
-        "" if is_same else sample.upper() if sample.upper() != sample else sample.lower()
-    )
+    treats_case_alike = not has_letters or ignores_case == (is_pattern(text) and not is_exact)
+    example_path = sample_of(text) if "*" in text else text
+    if treats_case_alike:
+        counterexample = ""
+    elif example_path.upper() != example_path:
+        counterexample = example_path.upper()
+    else:
+        counterexample = example_path.lower()
     return Criterion("path", text, is_exact=is_exact, counterexample=counterexample)
 
 
 def _patterns(method: str, value: str, *, ignores_case: bool) -> list[tuple[str, bool]]:
-    """Return the paths of routes for a test, and whether each is exact; empty if there are none."""
+    """Return the paths of routes for one value of a test, each with whether it is an exact path.
+
+    The result is empty if routes cannot express the test. A path whose only `*` is at its end is a
+    case-sensitive prefix. Any other `*`, or `**`, makes it a glob, which ignores case.
+    """
     if "%" in value and method in ("dir", "end", "sub"):
         return []  # Routes match the decoded path.
     if "*" in value:
-        return []
+        return []  # A route would take a literal `*` for a wildcard.
     folder = value.strip("/").lower()
     match method:
         case "str" | "beg" if not value.startswith("/"):
@@ -603,6 +737,7 @@ def _patterns(method: str, value: str, *, ignores_case: bool) -> list[tuple[str,
 
 
 ALL: Final = range(200, 600)
+"""The status codes of final responses."""
 
 NAMED_MAX: Final = 20
 """The most statuses that are listed singly. A header edit that needs more becomes a note."""
@@ -613,20 +748,23 @@ _COMPARED: Final[dict[str, Callable[[int, int], bool]]] = {
 
 
 def statuses_of(values: Sequence[str]) -> tuple[int, ...]:
-    """Return the statuses that match a test with these values; empty if a value is not a status."""
+    """Return the status codes that a `status` test matches; empty if a value is not a status.
+
+    `values` are codes and ranges, such as `404` and `500:599`, or a comparison such as `ge 500`.
+    """
     compare = _COMPARED.get("".join(values[:1]))
-    found: set[int] = set()
+    statuses: set[int] = set()
     for value in values if compare is None else values[1:]:
         first, colon, last = value.partition(":")
-        least = parse_number(first)
-        most = parse_number(last if colon else first)
-        if least is None or most is None:
+        lowest = parse_number(first)
+        highest = parse_number(last if colon else first)
+        if lowest is None or highest is None:
             return ()
         if compare is None:
-            found.update(status for status in ALL if least <= status <= most)
+            statuses.update(status for status in ALL if lowest <= status <= highest)
         else:
-            found.update(status for status in ALL if compare(status, least))
-    return tuple(sorted(found))
+            statuses.update(status for status in ALL if compare(status, lowest))
+    return tuple(sorted(statuses))
 
 
 def statuses_in(condition: Condition) -> str:
@@ -634,18 +772,25 @@ def statuses_in(condition: Condition) -> str:
 
     Empty if the condition also depends on something else.
     """
-    found: set[int] = set()
+    statuses: set[int] = set()
     for case in condition:
-        named = [each.value for each in case if each.option == "status" and each.holds]
-        if len(named) != len(case) or len(named) != 1:
+        status_lists = [
+            criterion.value
+            for criterion in case
+            if criterion.option == "status" and criterion.holds
+        ]
+        if len(status_lists) != len(case) or len(status_lists) != 1:
             return ""
-        found.update(named[0])
-    return _written(found)
+        statuses.update(status_lists[0])
+    return _written(statuses)
 
 
 def _written(statuses: set[int]) -> str:
-    families = [n for n in range(2, 6) if statuses.issuperset(range(100 * n, 100 * n + 100))]
-    single = [status for status in sorted(statuses) if status // 100 not in families]
-    if len(single) > NAMED_MAX:
+    """Format `statuses` as in `5xx 404`; return "" if too many are outside a complete class."""
+    complete_classes = [
+        n for n in range(2, 6) if statuses.issuperset(range(100 * n, 100 * n + 100))
+    ]
+    single_codes = [status for status in sorted(statuses) if status // 100 not in complete_classes]
+    if len(single_codes) > NAMED_MAX:
         return ""
-    return " ".join([*(f"{n}xx" for n in families), *map(str, single)])
+    return " ".join([*(f"{n}xx" for n in complete_classes), *map(str, single_codes)])

@@ -1,4 +1,8 @@
-"""Reads the lines of HAProxy that edit a header field or the path, in its new and old syntax."""
+"""Parses the lines of HAProxy that edit a header field or rewrite the path.
+
+Both the current syntax (`http-request set-header`) and the obsolete one (`reqadd`, `reqrep`) are
+understood. `routes` turns the results into options of listeners and routes.
+"""
 
 import re
 from typing import Final
@@ -14,9 +18,10 @@ EXPRESSIONS: Final = {
     USER: re.compile(r"%\[http_auth_user\]"),
     REQUEST_ID: re.compile(r"%\[(?:unique-id|uuid(?:\(4?\))?)\]|%ID\b"),
 }
-"""HAProxy's expressions for each placeholder."""
+"""HAProxy's expressions that correspond to each of meshlb's placeholders, such as `{client}`."""
 
 _EDITS: Final = {"set-header": "set", "add-header": "add", "del-header": "remove"}
+"""The first half of the name of meshlb's action, such as `set_request`, for each of HAProxy's."""
 _OLD_EDITS: Final = {
     "reqadd": "add_request",
     "rspadd": "add_response",
@@ -34,59 +39,72 @@ _HOST_LINE: Final = re.compile(r"\^host:(?: ?\.\*)?\$?", re.IGNORECASE)
 
 
 _SAMPLE: Final = re.compile(r"%(?P<quoted>\{\+Q\})?\[(?P<sample>ssl_c_[^\]]*)\]")
+"""Matches an expression for a field of the client's certificate; `%{+Q}` puts it in quotes."""
 
 
-def _of_certificate(found: re.Match[str]) -> str:
-    """Return the placeholder for a sample of the client's certificate, or else the sample."""
-    if (name := OF_HAPROXY.get(found["sample"].lower())) is None:
-        return found[0]
-    return f'"{{cert_{name}}}"' if found["quoted"] else f"{{cert_{name}}}"
+def _of_certificate(match: re.Match[str]) -> str:
+    """Return the placeholder for a field of the client's certificate, or else the same text."""
+    if (name := OF_HAPROXY.get(match["sample"].lower())) is None:
+        return match[0]
+    return f'"{{cert_{name}}}"' if match["quoted"] else f"{{cert_{name}}}"
 
 
 def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[()] | None:
-    """Return an edit such as ("set_request", "X-Real-IP", "{client}"); None for other lines.
+    """Return the header edit that a line makes, as (action, name, value).
 
-    The edit is empty if meshlb needs none.
+    An example is ("set_request", "X-Real-IP", "{client}"). The result is None if the line does not
+    edit a header, and the empty tuple if it does, but meshlb has nothing to do for it.
     """
     match line.words:
-        case ("http-request" | "http-response" | "http-after-response", verb, name, *rest) if (
+        case ("http-request" | "http-response" | "http-after-response", verb, name, *arguments) if (
             verb in _EDITS
         ):
             side = line.words[0].rpartition("-")[2]
             action = f"{_EDITS[verb]}_{side}"
-            value = "" if verb == "del-header" else "".join(rest[:1])
-            if verb == "del-header" and rest[:1] == ["-m"]:
-                name = _PATTERNS.get("".join(rest[1:2]), "*").replace("_", name)
+            value = "" if verb == "del-header" else "".join(arguments[:1])
+            if verb == "del-header" and arguments[:1] == ["-m"]:
+                name = _PATTERNS.get("".join(arguments[1:2]), "*").replace("_", name)
         case (word, text, *_) if word in _OLD_EDITS:
             action = _OLD_EDITS[word]
             name, colon, value = text.removeprefix("^").partition(":")
-            name += "" if colon else "*"
+            name += "" if colon else "*"  # Without a colon, the text is only the start of a name.
             value = value.strip()
         case ("reqrep" | "reqirep", old, new, *_) if _HOST_LINE.fullmatch(old):
             action = "set_request"
             name = "Host"
             value = new.partition(":")[2].strip()
-        case ("option", "forwardfor", *rest) if "header" in rest[:-1]:
+        case ("option", "forwardfor", *arguments) if "header" in arguments[:-1]:
             action = "set_request"
-            name = rest[rest.index("header") + 1]
+            name = arguments[arguments.index("header") + 1]
             value = "%[src]"
         case ("unique-id-header", name, *_):
-            action, value = "set_request", "%[unique-id]"
+            action = "set_request"
+            value = "%[unique-id]"
         case _:
             return None
+
     if unset_in_action(line):
-        return ()  # It has a note, and stays only because later rules see its result.
+        # The line already has a note. It was kept only because later rules see its result.
+        return ()
+
     value = re.sub(r"%\[dst_port\]|%fp\b", str(client.port), value)
     for placeholder, pattern in EXPRESSIONS.items():
         value = pattern.sub(placeholder, value)
     value = _SAMPLE.sub(_of_certificate, value)
+
     scheme = "https" if client.has_tls else "http"
-    known = {"x-forwarded-for": CLIENT, "x-forwarded-host": HOST, "x-forwarded-proto": scheme}
-    if action in ("add_request", "set_request") and known.get(name.lower()) == value:
+    sent_by_default = {
+        "x-forwarded-for": CLIENT,
+        "x-forwarded-host": HOST,
+        "x-forwarded-proto": scheme,
+    }
+    if action in ("add_request", "set_request") and sent_by_default.get(name.lower()) == value:
         return ()  # meshlb sends the field anyway.
-    is_same = re.fullmatch(rf"%\[(?:req\.)?f?hdr\({re.escape(name)}\)\]", value, re.IGNORECASE)
-    if is_same and not name.lower().startswith("x-forwarded-"):
-        return ()
+    copies_itself = re.fullmatch(
+        rf"%\[(?:req\.)?f?hdr\({re.escape(name)}\)\]", value, re.IGNORECASE
+    )
+    if copies_itself and not name.lower().startswith("x-forwarded-"):
+        return ()  # The header is set to its own value, which meshlb passes on anyway.
     if action == "remove_request" and name.lower().startswith(("forwarded", "x-forwarded-")):
         return ()  # meshlb removes the client's value anyway.
     return action, name, value.replace("%%", "%")
@@ -95,33 +113,49 @@ def edit_of(line: Line, client: ClientContext) -> tuple[str, str, str] | tuple[(
 _TAKEN_OFF: Final = re.compile(
     r"%\[pathq?,regsub\(\"?(?P<path>[^,\"]+?)(?P<slash>/\??)?\"?,\"?(?P<new>[^,)\"]*)\"?\)\]"
 )
-"""Matches the usual way to remove a prefix from a path."""
+"""Matches the usual way to remove or replace a prefix of a path: `%[path,regsub(^/api/,/)]`."""
 
 _PUT_BEFORE: Final = re.compile(r"(?P<before>/[^%]*)%\[pathq?\]")
+"""Matches the usual way to add a prefix to a path: `/api%[path]`."""
 
 _REQUEST_LINE: Final = re.compile(r"\^\(\[\^ :?\]\* ?(?:\) |(?P<slash>/)\))")
 """Matches the start of a `reqrep` pattern, which changes a path by matching the request line."""
 
 
 def rewrite_of(line: Line) -> tuple[str, str] | None:
-    """Return a line's path rewrite as (regex, replacement), ("", "") if unsupported, or None."""
+    """Return the path rewrite that a line makes, as (regular expression, replacement).
+
+    The result is None if the line does not rewrite the path, and ("", "") if it does so in a way
+    that is not supported.
+    """
     match line.words:
-        case ("http-request", "replace-path" | "replace-pathq" | "replace-uri", pattern, new, *_):
-            return pattern, new
-        case ("http-request", "set-path" | "set-pathq" | "set-uri", new, *_):
-            if (more := _PUT_BEFORE.fullmatch(new)) is not None:
-                return "^/(.*)", rf"{more['before']}/\1"
-            short = _TAKEN_OFF.fullmatch(new)
-            if short is None:
+        case (
+            "http-request",
+            "replace-path" | "replace-pathq" | "replace-uri",
+            pattern,
+            replacement,
+            *_,
+        ):
+            return pattern, replacement
+        case ("http-request", "set-path" | "set-pathq" | "set-uri", replacement, *_):
+            if (added := _PUT_BEFORE.fullmatch(replacement)) is not None:
+                return "^/(.*)", rf"{added['before']}/\1"
+            regsub = _TAKEN_OFF.fullmatch(replacement)
+            if regsub is None:
                 return "", ""
-            become = short["new"].rstrip("/")
-            if short["slash"] == "/":
-                return f"{short['path']}/(.*)", f"{become}/\\1"
-            return f"{short['path']}(/.*)?$", f"{become}\\1"
-        case ("reqrep" | "reqirep", pattern, new, *_) if old := _REQUEST_LINE.match(pattern):
-            # The first group is the method, and in some files includes the first slash.
-            slash = old["slash"] or ""
-            rest = pattern[old.end() :].replace("[/]?", "/?")
-            new = new.removeprefix(r"\1" if slash else r"\1 ")
-            return slash + rest, slash + re.sub(r"\\(\d)", lambda at: rf"\{int(at[1]) - 1}", new)
+            new_prefix = regsub["new"].rstrip("/")
+            if regsub["slash"] == "/":
+                return f"{regsub['path']}/(.*)", f"{new_prefix}/\\1"
+            return f"{regsub['path']}(/.*)?$", f"{new_prefix}\\1"
+        case ("reqrep" | "reqirep", pattern, replacement, *_) if (
+            request_line := _REQUEST_LINE.match(pattern)
+        ):
+            # The first group is the method, and in some files includes the first slash. It is
+            # removed here, so the numbers of the other groups go down by one.
+            slash = request_line["slash"] or ""
+            path_pattern = pattern[request_line.end() :].replace("[/]?", "/?")
+            replacement = replacement.removeprefix(r"\1" if slash else r"\1 ")
+            return slash + path_pattern, slash + re.sub(
+                r"\\(\d)", lambda group: rf"\{int(group[1]) - 1}", replacement
+            )
     return None

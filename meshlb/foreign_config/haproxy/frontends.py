@@ -33,23 +33,23 @@ _BY_NAME: Final = "a TCP listener can choose the pool only by the server name of
 def add_listeners(
     draft: Draft,
     section: Section,
-    own: ProxySection,
-    served: Mapping[str, ProxySection],
-    known: Globals,
+    frontend: ProxySection,
+    backends: Mapping[str, ProxySection],
+    global_state: Globals,
 ) -> None:
-    """Add the listeners of a `frontend` or `listen`.
+    """Add a listener for each address that a `frontend` or `listen` section binds.
 
-    `own` is this section with the lines of its `defaults`; `served` has all sections with servers,
-    by name.
+    `frontend` is this section with the lines of its `defaults`. `backends` has all `backend` and
+    `listen` sections, by name.
 
     Raises:
         UnreadableError: the rules need too many routes.
     """
-    is_http = own.is_http
+    is_http = frontend.is_http
     binds = [line for line in section.lines if line.words[0] == "bind"]
-    known.used.mark(*binds)
+    global_state.used.mark(*binds)
     addresses = list(addresses_of(binds, draft))
-    reader = BindReader(draft, known, is_http=is_http)
+    reader = BindReader(draft, global_state, is_http=is_http)
     for line, address in addresses:
         name = section.name
         if len(addresses) > 1:
@@ -58,15 +58,16 @@ def add_listeners(
         listener = draft.add_listener(line.place, name, address, title)
         if not is_http:
             listener.options["protocol"] = "tcp"
-        elif known.head_bytes:
-            listener.options["max_head"] = known.head_bytes
-        if known.connections:
-            listener.options["max_connections"] = known.connections
-        _read_settings(own, listener, known.used, is_http=is_http)
-        listener.options |= log_options(own.lines, known.lines, draft.notes)
+        elif global_state.head_bytes:
+            listener.options["max_head"] = global_state.head_bytes
+        if global_state.connections:
+            listener.options["max_connections"] = global_state.connections
+        _read_settings(frontend, listener, global_state.used, is_http=is_http)
+        listener.options |= log_options(frontend.lines, global_state.lines, draft.notes)
         reader.read(line, listener)
-        client = _client_of(section, own, line, listener)
-        routes = ListenerRoutes(draft, listener, client, own, served, known)
+
+        context = _client_of(section, frontend, line, listener)
+        routes = ListenerRoutes(draft, listener, context, frontend, backends, global_state)
         try:
             routes.read()
         except TooManyCasesError:
@@ -74,8 +75,8 @@ def add_listeners(
                 f"{section.place}: the rules of this section would need too many routes, one for "
                 "each combination of their hosts and paths; simplify them, and import again"
             ) from None
-        led = {target.section for _, target in routes.rules.routes if target.section}
-        _allow_pauses(draft, listener, own, [served[each] for each in led])
+        backend_names = {target.section for _, target in routes.rules.routes if target.section}
+        _allow_pauses(draft, listener, frontend, [backends[backend] for backend in backend_names])
         if is_http:
             listener.routes = routes.rows()
             listener.options["first_route_wins"] = True
@@ -84,27 +85,35 @@ def add_listeners(
 
 
 def _allow_pauses(
-    draft: Draft, listener: ListenerDraft, own: ProxySection, led: Sequence[ProxySection]
+    draft: Draft, listener: ListenerDraft, frontend: ProxySection, backends: Sequence[ProxySection]
 ) -> None:
-    """Set the listener's idle time-outs from its own section and its backends' sections (`led`)."""
+    """Set the listener's idle time-outs from those of its frontend and of the backends it uses."""
     timeouts = listener.options["timeouts"]
     # In HAProxy `timeout tunnel` belongs to the servers, and overrides `timeout client`.
-    is_set = any(timeout_of(each.lines, "tunnel") is not None for each in led)
-    if is_set:
-        client_s = timeout_of(own.lines, "client")
-        timeouts["tunnel_idle"] = max(_tunnel_idle_s(each, client_s) for each in led)
+    has_tunnel_timeout = any(
+        timeout_of(backend.lines, "tunnel") is not None for backend in backends
+    )
+    if has_tunnel_timeout:
+        client_s = timeout_of(frontend.lines, "client")
+        timeouts["tunnel_idle"] = max(_tunnel_idle_s(backend, client_s) for backend in backends)
     if listener.protocol != "http":
         return
-    client = timeouts.get("idle", IDLE_S)
-    server = max((timeout_of(each.lines, "server") or 0 for each in led), default=0)
-    kept = timeout_of(own.lines, "http-keep-alive") or 0
-    if (longest := min(max(server, kept), IDLE_S_MAX)) > client:
-        timeouts["idle"] = longest
-        if line := last_line(own.lines, "timeout", "client"):
-            instead = "`timeouts.idle` also limits pauses in responses, so it has the longer time"
-            draft.notes.about(line, instead)
-    if not is_set and min(client, server) > TUNNEL_IDLE_S:
-        timeouts["tunnel_idle"] = min(client, server)
+
+    # meshlb's one `idle` time-out also covers pauses in responses and between requests, so it gets
+    # the longest of HAProxy's three.
+    idle_s = timeouts.get("idle", IDLE_S)
+    server_s = max((timeout_of(backend.lines, "server") or 0 for backend in backends), default=0)
+    keep_alive_s = timeout_of(frontend.lines, "http-keep-alive") or 0
+    if (longest_s := min(max(server_s, keep_alive_s), IDLE_S_MAX)) > idle_s:
+        timeouts["idle"] = longest_s
+        if line := last_line(frontend.lines, "timeout", "client"):
+            advice = "`timeouts.idle` also limits pauses in responses, so it has the longer time"
+            draft.notes.about(line, advice)
+
+    # Without `timeout tunnel`, HAProxy ends a silent tunnel at the client's or the server's
+    # time-out, whichever is shorter.
+    if not has_tunnel_timeout and min(idle_s, server_s) > TUNNEL_IDLE_S:
+        timeouts["tunnel_idle"] = min(idle_s, server_s)
 
 
 def _tunnel_idle_s(backend: ProxySection, client_s: float | None) -> float:
@@ -116,20 +125,21 @@ def _tunnel_idle_s(backend: ProxySection, client_s: float | None) -> float:
 
 
 def _read_settings(
-    own: ProxySection, listener: ListenerDraft, used: Usage, *, is_http: bool
+    frontend: ProxySection, listener: ListenerDraft, used_lines: Usage, *, is_http: bool
 ) -> None:
-    if is_http and (pages := error_pages_of(own.lines)):
+    """Copy the frontend's error pages, time-outs and other simple settings to the listener."""
+    if is_http and (pages := error_pages_of(frontend.lines)):
         listener.options["error_pages"] = pages
-    names = {"http-request": "head", "client": "idle" if is_http else "tunnel_idle"}
+    timeout_options = {"http-request": "head", "client": "idle" if is_http else "tunnel_idle"}
     timeouts = listener.options.setdefault("timeouts", {})
-    for name, option in names.items():
-        if (seconds := timeout_of(own.lines, name)) is not None:
+    for name, option in timeout_options.items():
+        if (seconds := timeout_of(frontend.lines, name)) is not None:
             timeouts[option] = seconds
-    for line in own.lines:
+    for line in frontend.lines:
         match line.words:
             case ("maxconn", text, *_):
-                if most := parse_number(text):
-                    listener.options["max_connections"] = most
+                if max_connections := parse_number(text):
+                    listener.options["max_connections"] = max_connections
             case ("compression", "algo" | "algo-res", *_) if is_http:
                 listener.options["compress"] = True
             case ("filter", "opentelemetry" | "opentracing", *_) if is_http:
@@ -138,51 +148,61 @@ def _read_settings(
                 listener.options["proxy_protocol"] = True
             case _:
                 continue
-        used.mark(line)
+        used_lines.mark(line)
 
 
 def _client_of(
-    section: Section, own: ProxySection, bind: Line, listener: ListenerDraft
+    section: Section, frontend: ProxySection, bind: Line, listener: ListenerDraft
 ) -> ClientContext:
+    """Return what all clients of a listener have in common, for converting conditions."""
     return ClientContext(
         has_tls="tls" in listener.options or bool(listener.certificates),
         port=listener.bind.port,
         directory=Path(section.place.file).parent.absolute(),
         is_http=listener.protocol == "http",
         knows_address="accept-netscaler-cip" not in bind.words,
-        counts_rates=any("_rate" in line.text for line in own.lines),
+        counts_rates=any("_rate" in line.text for line in frontend.lines),
     )
 
 
-def _route_connections(routes: ListenerRoutes, found: Iterable[tuple[Case, Target]]) -> None:
+def _route_connections(
+    routes: ListenerRoutes, converted_rules: Iterable[tuple[Case, Target]]
+) -> None:
     """Convert rules for a TCP listener, which can only refuse networks and choose pools by SNI."""
     options = routes.listener.options
-    names = dict[str, list[str]]()
+    names_by_pool = dict[str, list[str]]()
     has_tls = "tls" in options or bool(routes.listener.certificates)
-    for case, target in found:
-        asked = options_of(case)
+    for case, target in converted_rules:
+        conditions = options_of(case)
         pool = routes.served[target.section].pool if target.section else ""
-        is_by_name = (
-            asked.keys() == {"host"}
+        is_by_sni = (
+            conditions.keys() == {"host"}
             and not has_tls
-            and fits("listener.*.sni.*.names", asked["host"])
+            and fits("listener.*.sni.*.names", conditions["host"])
         )
-        refused = {"from": "not_from", "not_from": "from"}.get("".join(asked), "")
-        if pool and not asked:
+        # Refusing the clients `from` a network becomes the listener's `not_from`, and vice versa.
+        # `address_option` is empty unless the address is the rule's only condition.
+        address_option = {"from": "not_from", "not_from": "from"}.get("".join(conditions), "")
+        # These options apply to all clients, so they cannot follow a rule that chooses by SNI.
+        refuses_by_address = target.refuses and address_option and not names_by_pool
+        if pool and not conditions:
             options["pool"] = pool
-        elif pool and is_by_name:
-            names.setdefault(pool, []).append(asked["host"])
-        elif target.refuses and refused and refused not in options and not names:
-            options[refused] = next(iter(asked.values()))
-        elif target.refuses and refused == "not_from" and not names:
-            options[refused] += asked["from"]
-        elif target.refuses or asked.keys() & {"from", "not_from"}:
-            if asked or names:
+        elif pool and is_by_sni:
+            names_by_pool.setdefault(pool, []).append(conditions["host"])
+        elif refuses_by_address and address_option not in options:
+            options[address_option] = next(iter(conditions.values()))
+        elif refuses_by_address and address_option == "not_from":
+            options[address_option] += conditions["from"]
+        elif target.refuses or conditions.keys() & {"from", "not_from"}:
+            # A refusal of all remaining clients needs nothing, because no pool follows it. After a
+            # rule by SNI it does, because a listener with `sni` always has a default pool.
+            if conditions or names_by_pool:
                 routes.close(target, NO_ROUTES)
         else:
             routes.draft.notes.add(target.place, target.title, ROUTE_LOST + _BY_NAME)
-    if names and "pool" not in options:
-        others = Target(title="no `default_backend`", place=routes.listener.place)
-        routes.close(others, "HAProxy refused other server names, and a TCP listener cannot")
-    if names:
-        options["sni"] = [{"names": hosts, "pool": pool} for pool, hosts in names.items()]
+
+    if names_by_pool and "pool" not in options:
+        no_default = Target(title="no `default_backend`", place=routes.listener.place)
+        routes.close(no_default, "HAProxy refused other server names, and a TCP listener cannot")
+    if names_by_pool:
+        options["sni"] = [{"names": hosts, "pool": pool} for pool, hosts in names_by_pool.items()]

@@ -1,7 +1,10 @@
-"""Lists the keywords of HAProxy's manual that refuse no client, with the advice for notes.
+"""Lists the keywords of HAProxy that do not refuse clients, with advice for the user on each.
 
-A line gets its note unless a translator has marked it as used, or `no_effect` lists it. A line
-whose keyword is in neither list closes its place.
+If a line is not converted, the import prints a note with that advice, unless `no_effect` lists the
+line as making no difference. A keyword that is in neither list might be access control, so the
+import refuses the requests to which its line applies.
+
+To keep the tables short, one key may hold several keywords, separated by spaces.
 """
 
 import re
@@ -47,12 +50,15 @@ _WHOLE_FIELDS: Final = "a route can only set or remove whole headers: see its `h
 _NOT_HERE: Final = "is not converted in this place, or with these arguments; left out"
 
 
-def _with_values(noted: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
-    """Return ({keyword: advice}, the keywords that take a value); a final `=` marks these."""
-    found = table(noted)
-    values = frozenset(word[:-1] for word in found if word.endswith("="))
-    advice = {word.rstrip("="): instead for word, instead in found.items()}
-    return advice, values.union(_OTHERS_WITH_VALUE.split())
+def _with_values(advice_by_keywords: Mapping[str, str]) -> tuple[dict[str, str], frozenset[str]]:
+    """Return ({keyword: advice}, the keywords that take a value) for `bind` or `server`.
+
+    In the keys of `advice_by_keywords`, a final `=` marks a keyword that takes a value.
+    """
+    marked = table(advice_by_keywords)
+    with_value = frozenset(word[:-1] for word in marked if word.endswith("="))
+    advice = {word.rstrip("="): text for word, text in marked.items()}
+    return advice, with_value.union(_OTHERS_WITH_VALUE.split())
 
 
 _OTHERS_WITH_VALUE: Final = """
@@ -100,7 +106,7 @@ PROXY: Final = table(
         + "backends must speak HTTP: put a web server in front of the application",
     },
 )
-"""Keywords of `defaults`, `frontend`, `listen` and `backend`."""
+"""The advice for the keywords of `defaults`, `frontend`, `listen` and `backend`."""
 
 GLOBAL: Final = table(
     {
@@ -110,7 +116,7 @@ GLOBAL: Final = table(
         "ssl-default-server-options": "set `tls` of the pools instead",
     },
 )
-"""Keywords of `global`."""
+"""The advice for the keywords of `global`."""
 
 _ARGUMENTS: Final = {
     r"compression (?:algo-req|direction (?:request|both))": "meshlb compresses only responses",
@@ -126,7 +132,9 @@ _ARGUMENTS: Final = {
     r"stick (?:on|match) .* (?:if|unless) ": "stickiness applies to every request of a pool",
     r"timeout (?!(?:check|client|connect|http-request|server|tunnel) )": NO_COUNTERPART,
 }
-"""The advice for lines whose keyword is read, but not with these arguments."""
+"""The advice for lines whose keyword is converted, but not with these arguments. Each key is a
+regular expression for the start of such a line.
+"""
 
 OPTIONS: Final = table(
     {
@@ -142,7 +150,7 @@ OPTIONS: Final = table(
         "originalto": "meshlb does not tell applications to which address a client connected",
     },
 )
-"""Arguments of `option`."""
+"""The advice for the arguments of `option`."""
 
 ACTIONS: Final = table(
     {
@@ -174,7 +182,9 @@ ACTIONS: Final = table(
         "wait-for-body": "set `buffer_requests` of the pool or the route instead",
     },
 )
-"""Actions of `http-request`, `tcp-request` and similar rules that refuse no request."""
+"""The advice for the actions of `http-request`, `tcp-request` and similar rules that do not refuse
+requests.
+"""
 
 BIND, BIND_WITH_VALUE = _with_values(
     {
@@ -194,7 +204,7 @@ BIND, BIND_WITH_VALUE = _with_values(
         "transparent": "bind to an address that this machine has",
     },
 )
-"""Options after the address of a `bind`."""
+"""The advice for the options after the address of a `bind`, and the options that take a value."""
 
 BIND_OPENING: Final = {
     "interface": "listeners accept clients from all interfaces: bind to the address of this one",
@@ -202,7 +212,9 @@ BIND_OPENING: Final = {
     "tcp-md5sig": "clients need no TCP signature: restrict the port with a packet filter",
     "verify": "expected `ca-file`: set `client_ca` in `tls` of the listener",
 }
-"""Options of `bind` that kept clients out, with the advice for each."""
+"""The advice for the options of `bind` that keep clients out. If one of them is not converted, the
+listener refuses everybody.
+"""
 
 _PROXY_HEADER: Final = "the PROXY header has only the addresses of the connection"
 _FAILURES: Final = (
@@ -230,7 +242,7 @@ SERVER, SERVER_WITH_VALUE = _with_values(
         "track=": "each pool probes its own backends",
     },
 )
-"""Options after the address of a `server`."""
+"""The advice for the options after the address of a `server`, and the options that take a value."""
 
 SECTIONS: Final = {
     "acme": (
@@ -241,11 +253,11 @@ SECTIONS: Final = {
     "peers": "nodes share their sessions once they are in one [cluster]; see the README",
     "program": "have the service manager start the program",
 }
-"""Sections that do something for clients, and to which no other section refers."""
+"""The advice for sections that do something for clients, and to which no other section refers."""
 
 
 def advice_for(table: Mapping[str, str], keyword: str, text: str) -> str:
-    """Return the advice of `table` for the line `text`; empty if it has no effect."""
+    """Return the advice in `table` for `keyword`; empty if its line, `text`, has no effect."""
     if has_no_effect(SourceKind.HAPROXY, text):
         return ""
     return table.get(keyword, NO_COUNTERPART)
@@ -262,6 +274,8 @@ def advice_on_global(text: str, *, has_tls: bool) -> str:
 
 
 def advice_on_arguments(text: str) -> str:
-    """Return the advice for a line whose arguments are not read; empty for any other line."""
-    found = next((instead for words, instead in _ARGUMENTS.items() if re.match(words, text)), "")
-    return "" if has_no_effect(SourceKind.HAPROXY, text) else found
+    """Return the advice for a line whose arguments are not converted; empty for any other line."""
+    advice = next(
+        (candidate for regex, candidate in _ARGUMENTS.items() if re.match(regex, text)), ""
+    )
+    return "" if has_no_effect(SourceKind.HAPROXY, text) else advice

@@ -1,7 +1,8 @@
-"""Converts HAProxy's rate limits: the counters of `track-sc`, and the tests of their rates.
+"""Converts HAProxy's rate limits, and knows the stick tables in which it counts the rates.
 
-A test such as `sc_http_req_rate(0) gt 100` becomes a limit if a stick table counts requests or
-connections by the client's address, or requests by a header.
+A rate limit has three parts in HAProxy: a `stick-table` that stores a rate, a `track-sc` rule that
+counts clients in it, and a test such as `sc_http_req_rate(0) gt 100`. They become a `limit` if the
+table counts requests or connections by the client's address, or requests by a header.
 """
 
 import re
@@ -18,9 +19,15 @@ _TEST: Final = re.compile(
     r"(?:\((?P<given>[\w.,-]*)\))? (?:-m int )?(?P<above>gt|ge) (?P<most>\d{1,9})",
     re.ASCII,
 )
+"""Matches a test that a rate is too high, such as `sc0_http_req_rate(my_table) gt 100`.
+
+The group `number` is the sticky counter, `given` the arguments, and `most` the threshold.
+"""
 _TRACKS: Final = re.compile(r"track-sc(\d?)(?:\((\d)\))?")
+"""Matches `track-sc0` and `track-sc(0)`, and captures the number of the counter."""
 _HEADER: Final = re.compile(r"(?:req\.)?f?hdr(?:_ip)?\(([\w-]+)(?:,-?\d+)?\)")
 _FORWARDED: Final = ("x-forwarded-for", "x-real-ip")
+"""The headers that are taken to hold the client's address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +54,7 @@ class StickTables:
         """Read the stick tables of `sections`, each of which has a name and lines."""
         self._tables: dict[str, Line] = {}
         self._matches: dict[str, list[str]] = {}
+        """For each table, the samples that `stick on` and `stick match` lines look up in it."""
         for name, lines in sections:
             for line in lines:
                 match line.words:
@@ -67,11 +75,11 @@ class StickTables:
         return seconds_of(after(line.words, "expire")) if line else None
 
     def key_length(self, table: str) -> int | None:
-        """Return how many bytes of a text a table keeps; None if its keys are not texts."""
+        """Return how many bytes of a string key a table keeps; None if its keys are not strings."""
         line = self._tables.get(table)
         if line is None or after(line.words, "type") != "string":
             return None
-        return parse_number(after(line.words, "len") or "31")
+        return parse_number(after(line.words, "len") or "31")  # That is the limit without `len`.
 
     def keys_matched_in(self, table: str) -> Sequence[str]:
         """Return the samples by which any section looks up a server in a table."""
@@ -80,62 +88,78 @@ class StickTables:
     def rates_in(
         self, rules: Iterable[Line], acls: Acls, sections: Sequence[tuple[Sequence[Line], Acls]]
     ) -> dict[str, RateLimitDraft]:
-        """Return the tests in `rules` that are limits, by their text.
+        """Return the limit for each test in `rules` that can become one, by the test's text.
 
-        `sections` has the lines and ACLs of the section with these rules, and of others through
-        which its requests pass.
+        `sections` has the lines and ACLs of the section with these rules, and of the others through
+        which its requests pass. They are searched for the `track-sc` rule.
         """
-        found = {}
+        limits = {}
         for words in tests_in(rules, acls):
             text = " ".join(words)
             match = _TEST.fullmatch(text)
             if match is not None and (rate := self._rate(match, sections)) is not None:
-                found[text] = rate
-        return found
+                limits[text] = rate
+        return limits
 
     def _rate(
         self, test: re.Match[str], sections: Sequence[tuple[Sequence[Line], Acls]]
     ) -> RateLimitDraft | None:
-        numbers = [each for each in (test["given"] or "").split(",") if each]
-        number = test["number"]
-        if test[0].startswith("sc_") and numbers:
-            number = numbers.pop(0)
-        name = "".join(numbers)
+        """Return the limit for a match of `_TEST`; None if meshlb cannot express it."""
+        arguments = [argument for argument in (test["given"] or "").split(",") if argument]
+        counter = test["number"]
+        if test[0].startswith("sc_") and arguments:  # As in `sc_http_req_rate(0,my_table)`.
+            counter = arguments.pop(0)
+        tested_table = "".join(arguments)
+
+        # Find the `track-sc` line that counts what the test reads.
         for lines, acls in sections:
             for line in lines:
-                counted = _counted_by(line)
-                if counted is None or number not in (None, counted[0]):
+                tracked = _counted_by(line)
+                if tracked is None or counter not in (None, tracked[0]):
                     continue
-                who = _client_options(counted[1])
-                table = after(line.words, "table")
-                if name and table and name != table:
+                key_options = _client_options(tracked[1])
+                tracked_table = after(line.words, "table")
+                if tested_table and tracked_table and tested_table != tracked_table:
                     continue
-                if number is None and who != {}:
-                    continue  # `src_` looks up the client's address.
-                own = last_line(lines, "stick-table")
-                kept = self._tables.get(table or name) if table or name else own
+                if counter is None and key_options != {}:
+                    continue  # A `src_…` test needs a line that counts by the client's address.
+
+                # The table's line has the period of the rate, as in `store http_req_rate(10s)`.
+                own_table = last_line(lines, "stick-table")
+                table_name = tracked_table or tested_table
+                table_line = self._tables.get(table_name) if table_name else own_table
                 period = re.search(
-                    rf"\b{test['what']}_rate\((\w+)\)", "" if kept is None else kept.text
+                    rf"\b{test['what']}_rate\((\w+)\)",
+                    "" if table_line is None else table_line.text,
                 )
                 per_s = None if period is None else seconds_of(period[1])
-                most = int(test["most"]) - (test["above"] == "ge")
-                counts = "requests" if test["what"] == "http_req" else "connections"
-                if not (per_s and most > 0) or who is None or (who and counts == "connections"):
+
+                limit = int(test["most"])
+                if test["above"] == "ge":  # The threshold itself is already refused.
+                    limit -= 1
+                unit = "requests" if test["what"] == "http_req" else "connections"
+                if not (per_s and limit > 0) or key_options is None:
                     return None
-                return RateLimitDraft({counts: most, "per": per_s, **who}, line, acls)
+                if key_options and unit == "connections":
+                    return None  # Connections cannot be counted by a header.
+                return RateLimitDraft({unit: limit, "per": per_s, **key_options}, line, acls)
         return None
 
 
 def _counted_by(line: Line) -> tuple[str, str] | None:
     """Return (counter, key) of a tracking line: ("0", "src") for `track-sc0 src`; else None."""
-    for at, word in enumerate(line.words[1:3], 1):
+    for index, word in enumerate(line.words[1:3], 1):
         if match := _TRACKS.fullmatch(word):
-            return match[1] or match[2] or "", "".join(line.words[at + 1 :][:1])
+            return match[1] or match[2] or "", "".join(line.words[index + 1 :][:1])
     return None
 
 
 def _client_options(key: str) -> Options | None:
-    """Return the options that say who counts as one client; None if a limit cannot use `key`."""
+    """Return the options of a `limit` that counts clients by the sample `key`.
+
+    They are empty for the client's address, which is the default. None means that a limit cannot
+    use this sample.
+    """
     header = _HEADER.fullmatch(key)
     if key == "src" or (header and header[1].lower() in _FORWARDED):
         return {}

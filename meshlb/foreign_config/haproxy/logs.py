@@ -1,4 +1,4 @@
-"""Converts the lines `log` of a section into the access log of its listeners."""
+"""Converts the `log` lines of a section into the access log of its listeners."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -9,9 +9,12 @@ from meshlb.foreign_config.haproxy.syntax import Line
 from meshlb.foreign_config.notes import HARMLESS, Notes
 
 _OTHER_NAMES: Final = {"syslog": "intern", "cron": "clock", "auth2": "authpriv", "cron2": "cron"}
-"""The facilities that HAProxy and nginx call differently."""
+"""The syslog facilities that HAProxy names differently from `access_log`, which uses the names of
+nginx.
+"""
 
 _WITH_VALUE: Final = ("len", "format", "sample", "profile")
+"""The options between the address and the facility of a `log` line; each takes one value."""
 _STREAMS: Final = {"stdout": "stdout", "fd@1": "stdout", "stderr": "stderr", "fd@2": "stderr"}
 _ONE_LOG: Final = "a listener has one `access_log`"
 _NO_TARGET: Final = "expected stdout, stderr, or a syslog server for datagrams: set `access_log`"
@@ -20,7 +23,7 @@ _NO_TARGET: Final = "expected stdout, stderr, or a syslog server for datagrams: 
 def log_options(lines: Sequence[Line], global_lines: Sequence[Line], notes: Notes) -> Options:
     """Return the `access_log` options for a section; `log global` refers to `global_lines`."""
     targets: list[Line] = []
-    switches: set[str] = set()
+    enabled_options: set[str] = set()
     for line in lines:
         match line.words:
             case ("log", "global"):
@@ -30,30 +33,34 @@ def log_options(lines: Sequence[Line], global_lines: Sequence[Line], notes: Note
             case ("no", "log"):
                 targets.clear()
             case ("option", name):
-                switches.add(name)
+                enabled_options.add(name)
             case ("no", "option", name):
-                switches.discard(name)
-    tags = [each.value for each in (*global_lines, *lines) if each.words[0] == "log-tag"]
+                enabled_options.discard(name)
+
+    tags = [line.value for line in (*global_lines, *lines) if line.words[0] == "log-tag"]
     options: Options = {}
-    for target in {each.words: each for each in targets}.values():
+    unique_targets = {line.words: line for line in targets}.values()
+    for target in unique_targets:
         facility, level = _labels(target)
         # Requests have the level `info`; with `log-separate-errors`, failed ones have `err`.
-        takes_all = level in ("info", "debug")
-        takes_errors = level in ("err", "warning", "notice") and "log-separate-errors" in switches
-        if not (takes_all or takes_errors):
+        logs_all = level in ("info", "debug")
+        logs_errors = (
+            level in ("err", "warning", "notice") and "log-separate-errors" in enabled_options
+        )
+        if not (logs_all or logs_errors):
             continue
-        place = _place(target.value, facility, "".join(tags[-1:]))
-        if options or not place:
+        destination = _place(target.value, facility, "".join(tags[-1:]))
+        if options or not destination:  # A listener has one log, so the first usable target wins.
             notes.about(target, (_ONE_LOG if options else _NO_TARGET) + HARMLESS)
             continue
-        options["access_log"] = place
-        if "dontlog-normal" in switches or not takes_all:
-            options["access_log_only"] = {}
+        options["access_log"] = destination
+        if "dontlog-normal" in enabled_options or not logs_all:
+            options["access_log_only"] = {}  # Leave out the normal requests.
     return options
 
 
 def _labels(target: Line) -> tuple[str, str]:
-    """Return the facility of a line `log`, and the least severe level that it takes."""
+    """Return the facility of a `log` line, and the least severe level that it accepts."""
     words = target.words[2:]
     while words and words[0] in _WITH_VALUE:
         words = words[2:]
@@ -64,13 +71,15 @@ def _place(address: str, facility: str, tag: str) -> str:
     """Return the value for `access_log`; empty if meshlb cannot write to `address`."""
     if address in _STREAMS:
         return _STREAMS[address]
-    kind, _, server = address.rpartition("@")
+    transport, _, server = address.rpartition("@")
     facility = _OTHER_NAMES.get(facility, facility)
     if (
-        kind not in ("", "udp", "udp4", "udp6", "ipv4", "ipv6", "unix")
+        transport not in ("", "udp", "udp4", "udp6", "ipv4", "ipv6", "unix")
         or facility not in FACILITIES
     ):
         return ""
-    place = f"syslog:server={'unix:' * server.startswith('/')}{server},facility={facility}"
-    found = (each for each in (f"{place},tag={tag}", place) if fits("listener.*.access_log", each))
-    return next(found, "")
+    scheme = "unix:" if server.startswith("/") else ""
+    destination = f"syslog:server={scheme}{server},facility={facility}"
+    # Leave out the tag if it is empty or otherwise invalid.
+    candidates = (f"{destination},tag={tag}", destination)
+    return next((text for text in candidates if fits("listener.*.access_log", text)), "")

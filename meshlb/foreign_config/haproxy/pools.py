@@ -1,11 +1,12 @@
 """Converts the servers of a `backend` or `listen` section into a pool.
 
-It reads `server`, `cookie`, `stick`, `balance`, health checks and server time-outs.
+`add_pool` is the entry point. It reads `server`, `cookie`, `stick`, `balance`, health checks and
+server time-outs. Lines and server parameters are marked when they are converted; the others may get
+a note for the user. The pool's `old_proxy` describes HAProxy's cookie or hash, so that existing
+clients keep their backends after the migration.
 
-`add_pool` is the entry point. `given` is always a server's options by name, including those of
-`default-server`. Lines and options are marked as *used* when they are converted; the rest may get a
-*note* for the user, with the advice `instead`. The pool's `old_proxy` describes HAProxy's cookie or
-hash, so that existing clients keep their backends after the migration.
+HAProxy's server is meshlb's backend. A server's `params` are the options after its address, by
+name, including those that it inherits from `default-server`.
 """
 
 import os
@@ -59,11 +60,13 @@ from meshlb.records import dataclass
 _REQUESTED_HOST: Final = re.compile(
     r"(?:ssl_fc_sni|(?:req\.)?f?hdr\(host\))(?:,(?:lower|host_only|field\(1,:\)))*", re.IGNORECASE
 )
+"""Matches the values of a server's `sni` that pass on the name which the client asked for."""
 
 _CLOSING: Final = {
     "on-marked-down": ("shutdown-sessions", "close_when_down"),
     "on-marked-up": ("shutdown-backup-sessions", "close_backups"),
 }
+"""For each server parameter that closes connections: its action, and the pool's option for it."""
 
 _COOKIES: Final = {
     "postonly": "meshlb sets the cookie in its first response to a client",
@@ -71,18 +74,23 @@ _COOKIES: Final = {
         "applications cannot end a session through this cookie, only through one of their own"
     ),
 }
+"""The advice for each option of `cookie` that meshlb lacks."""
 
 
 def add_pool(
-    draft: Draft, section: Section, lines: Sequence[Line], known: Globals, fronts: Sequence[Stored]
+    draft: Draft,
+    section: Section,
+    lines: Sequence[Line],
+    global_state: Globals,
+    frontend_values: Sequence[Stored],
 ) -> PoolDraft:
-    """Add the pool of a `backend` or `listen`.
+    """Add the pool of a `backend` or `listen` section to `draft`, and return it.
 
-    `lines` are those of its `defaults` and its own. `fronts` has the variables and headers set by
-    each frontend that uses this backend.
+    `lines` are those of its `defaults` and its own. `frontend_values` has the variables and headers
+    that each of its frontends sets.
     """
     pool = draft.add_pool(section.place, section.name, f"{section.kind} {section.name}")
-    reader = _Reader(draft.notes, pool, lines, known, fronts)
+    reader = _Reader(draft.notes, pool, lines, global_state, frontend_values)
     reader.read_servers()
     reader.read_stickiness(section.name)
     reader.read_health()
@@ -92,25 +100,33 @@ def add_pool(
 
 def parameters(words: Sequence[str]) -> dict[str, str]:
     """Return the options after a server's address by name; flags have an empty value."""
-    found = {}
-    rest = iter(words)
-    for word in rest:
-        found[word] = next(rest, "") if word in SERVER_WITH_VALUE else ""
-    return found
+    params = {}
+    remaining_words = iter(words)
+    for word in remaining_words:
+        params[word] = next(remaining_words, "") if word in SERVER_WITH_VALUE else ""
+    return params
 
 
-def _with_defaults(common: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+def _with_defaults(inherited: Mapping[str, str], own_params: Mapping[str, str]) -> dict[str, str]:
     """Return the options in force for a server: its own, and those of `default-server`."""
-    taken_back = {word.removeprefix("no-") for word in own if word.startswith("no-")}
-    taken_back |= {"enabled": {"disabled"}, "disabled": {"enabled"}}.get(
-        next((word for word in own if word in ("enabled", "disabled")), ""), set()
-    )
-    return {word: value for word, value in common.items() if word not in taken_back} | dict(own)
+    # `no-check` cancels an inherited `check`, and `enabled` and `disabled` cancel each other.
+    cancelled = {word.removeprefix("no-") for word in own_params if word.startswith("no-")}
+    state = next((word for word in own_params if word in ("enabled", "disabled")), "")
+    cancelled |= {"enabled": {"disabled"}, "disabled": {"enabled"}}.get(state, set())
+    remaining = {word: value for word, value in inherited.items() if word not in cancelled}
+    return remaining | dict(own_params)
 
 
 @dataclass(slots=True)
 class _Reader:
-    """Fills one pool; `known` has the settings and state of the whole file."""
+    """Fills one pool from the `lines` of a section.
+
+    Attributes:
+        known: the settings and state of the whole configuration.
+        fronts: the variables and headers that each of the section's frontends sets.
+        has_cookies: whether any server has a `cookie` value.
+        checked: the servers that have `check`.
+    """
 
     notes: Notes
     pool: PoolDraft
@@ -120,15 +136,19 @@ class _Reader:
     has_cookies: bool = False
     checked: list[ServerCheck] = field(default_factory=list)
     added: list[tuple[dict[str, str], Options]] = field(default_factory=list)
-    """For each backend: (its HAProxy options, with its name under the key ""; its new options)."""
+    """A pair for each backend: HAProxy's parameters, with the server's name under the key "", and
+    the backend's options in meshlb.
+    """
     unused: list[tuple[str, Line, str]] = field(default_factory=list)
-    """The options of servers, each with its line and advice, until they are marked as used."""
+    """The (parameter, line, advice) of each note that is due unless the parameter is converted."""
     used: set[str] = field(default_factory=set)
+    """The names of the server parameters that have been converted."""
 
     def note_unused(self) -> None:
-        for word, line, instead in self.unused:
-            if word not in self.used:
-                self.notes.add(line.place, f"{word} of a server", instead)
+        """Add the notes on server parameters that nothing has converted."""
+        for param, line, advice in self.unused:
+            if param not in self.used:
+                self.notes.add(line.place, f"{param} of a server", advice)
 
     def _take(self, *words: str) -> Line | None:
         """Return the last line that begins with `words`, if any, and mark it as used."""
@@ -137,49 +157,56 @@ class _Reader:
     # Servers -------------------------------------------------------------------------------
 
     def read_servers(self) -> None:
-        common: dict[str, str] = {}
+        """Add a backend for each server, and read the time-outs for connecting to them."""
+        default_params: dict[str, str] = {}
         servers: list[tuple[Line, dict[str, str]]] = []
         for line in self.lines:
             if line.words[0] == "default-server":
-                common = _with_defaults(common, parameters(line.words[1:]))
+                default_params = _with_defaults(default_params, parameters(line.words[1:]))
             elif line.words[0] == "server" and len(line.words) > 2:
-                servers.append((line, _with_defaults(common, parameters(line.words[3:]))))
+                servers.append((line, _with_defaults(default_params, parameters(line.words[3:]))))
             elif line.words[0] == "server-template" and len(line.words) > 3:
                 # HAProxy makes a server of each address of the name; meshlb makes one backend.
                 words = ("server", line.words[1], *line.words[3:])
                 servers.append(
-                    (Line(line.place, words), _with_defaults(common, parameters(line.words[4:])))
+                    (
+                        Line(line.place, words),
+                        _with_defaults(default_params, parameters(line.words[4:])),
+                    )
                 )
             else:
                 continue
             self.known.used.mark(line)
+
         self.used.update(_CLOSING)
         self._read_closing(servers)
-        verified = [line for line, given in servers if self._verifies(given)]
-        if 0 < len(verified) < sum("ssl" in given for _, given in servers):
-            instead = (
+        verified_lines = [line for line, params in servers if self._verifies(params)]
+        if 0 < len(verified_lines) < sum("ssl" in params for _, params in servers):
+            advice = (
                 "a pool verifies the certificates of all its backends or of none: now all of "
                 "them need a valid one"
             )
-            self.notes.about(verified[0], instead)
-        ways = Counter(_transport_of(given) for _, given in servers)
-        usual = max(ways, key=ways.__getitem__, default=())
-        for line, given in servers:
-            if _transport_of(given) == usual:
-                self._read_server(line, given)
+            self.notes.about(verified_lines[0], advice)
+
+        # A pool has one transport, so keep the servers that use the most common one.
+        transport_counts = Counter(_transport_of(params) for _, params in servers)
+        main_transport = max(transport_counts, key=transport_counts.__getitem__, default=())
+        for line, params in servers:
+            if _transport_of(params) == main_transport:
+                self._read_server(line, params)
             else:
-                instead = (
+                advice = (
                     "all backends of a pool must use the same protocol, and all or none TLS: "
                     "give this one its own pool"
                 )
-                self.notes.about(line, f"{instead}; left out")
+                self.notes.about(line, f"{advice}; left out")
         self._share_transport()
         if (seconds := timeout_of(self.lines, "connect")) is not None:
             self.pool.options["connect_timeout"] = seconds
         if (seconds := timeout_of(self.lines, "server")) is not None:
             self.pool.options["response_timeout"] = seconds
         if "max_connections" in self.pool.options:
-            for name in ("queue", "connect"):
+            for name in ("queue", "connect"):  # HAProxy's `timeout queue` defaults to `connect`.
                 if (seconds := timeout_of(self.lines, name)) is not None:
                     self.pool.options["queue_timeout"] = seconds
                     break
@@ -193,166 +220,181 @@ class _Reader:
             for options in backends:
                 del options["proxy_protocol"]
 
-    def _read_server(self, line: Line, given: dict[str, str]) -> None:
-        _, name, text = line.words[:3]
-        address = backend_address(re.sub(r"^ipv[46]@", "", text))
-        if isinstance(address, UnixAddress):
+    def _read_server(self, line: Line, params: dict[str, str]) -> None:
+        """Add the backend for one `server` line, or else a note on why it is left out."""
+        _, name, address_text = line.words[:3]
+        address = backend_address(re.sub(r"^ipv[46]@", "", address_text))
+        if isinstance(address, UnixAddress):  # HAProxy looks for the socket inside its `chroot`.
             address = backend_address(f"unix:{self.known.root}{address.path}")
-        is_name_of_many = text.startswith("_") and fits("pool.*.discover", f"srv:{text}")
+        is_srv_name = address_text.startswith("_") and fits(
+            "pool.*.discover", f"srv:{address_text}"
+        )
         self.used |= {"enabled", "weight", "backup", "send-proxy", "send-proxy-v2"}
-        why = ""
-        if address is None and not is_name_of_many:
-            why = address_fault(text)
-        elif "disabled" in given:
-            why = "is disabled in the old file; left out"
-        elif given.get("weight") == "0":
-            why = (
+        why_left_out = ""
+        if address is None and not is_srv_name:
+            why_left_out = address_fault(address_text)
+        elif "disabled" in params:
+            why_left_out = "is disabled in the old file; left out"
+        elif params.get("weight") == "0":
+            why_left_out = (
                 "has the weight 0; left out. To close a backend to new sessions, use `meshlb drain`"
             )
-        elif is_name_of_many and "discover" in self.pool.options:
-            why = "a pool can discover backends by one name only; left out"
-        if why:
-            self.notes.add(line.place, f"server {name} {text}", why)
+        elif is_srv_name and "discover" in self.pool.options:
+            why_left_out = "a pool can discover backends by one name only; left out"
+        if why_left_out:
+            self.notes.add(line.place, f"server {name} {address_text}", why_left_out)
             return
         if address is not None:
             note_hidden_socket(self.notes, line.place, address)
-            self.pool.add_backend(line.place, address, name=name, **self._own_options(given))
+            self.pool.add_backend(line.place, address, name=name, **self._own_options(params))
             options = self.pool.backends[-1].options
-            self.added.append((given | {"": name}, options))
+            self.added.append((params | {"": name}, options))
         else:
-            self._discover(text, given)
+            self._discover(address_text, params)
             options = self.pool.options
-        if (version := _proxy_header_version(given)) is not None:
+        if (version := _proxy_header_version(params)) is not None:
             options["proxy_protocol"] = version
-        if "check" in given:
+        if "check" in params:
             host, port = ("", 0) if address is None else (address.host, address.port)
-            elsewhere = {
-                key: value for key, value in given.items() if value != host or key != "addr"
+            # An `addr` that is the server's own host does not send the check elsewhere, so drop it.
+            check_params = {
+                key: value for key, value in params.items() if value != host or key != "addr"
             }
-            self.checked.append(ServerCheck(elsewhere, port, options))
-        self._read_parameters(line, given)
+            self.checked.append(ServerCheck(check_params, port, options))
+        self._read_parameters(line, params)
 
-    def _own_options(self, given: Mapping[str, str]) -> Options:
-        """Return the weight of a server, and its place among the backups."""
+    def _own_options(self, params: Mapping[str, str]) -> Options:
+        """Return the options of a single backend: its weight, and its tier if it is a backup."""
         options: Options = {}
-        if (weight := parse_number(given.get("weight", ""))) is not None:
+        if (weight := parse_number(params.get("weight", ""))) is not None:
             options["weight"] = weight
-        are_equal = self._take("option", "allbackups") is not None
-        if "backup" in given:
-            # Without `allbackups` HAProxy uses one backup at a time, in the order of the file.
-            earlier = sum("backup" in row.options for row in self.pool.backends)
-            options["backup"] = True if are_equal or not earlier else earlier + 1
+        uses_all_backups = self._take("option", "allbackups") is not None
+        if "backup" in params:
+            # Without `allbackups` HAProxy uses one backup at a time, in the order of the file. So
+            # each gets a tier of its own; `True` is the first tier.
+            earlier_backups = sum("backup" in row.options for row in self.pool.backends)
+            options["backup"] = (
+                True if uses_all_backups or not earlier_backups else earlier_backups + 1
+            )
         return options
 
     def _read_closing(self, servers: Sequence[tuple[Line, dict[str, str]]]) -> None:
-        """Read when connections are closed, which meshlb decides for a whole pool."""
-        for word, (action, option) in _CLOSING.items():
-            if any(given.get(word) == action for _, given in servers):
+        """Read `on-marked-down` and `on-marked-up`, which meshlb sets for a whole pool."""
+        for param, (action, option) in _CLOSING.items():
+            if any(params.get(param) == action for _, params in servers):
                 self.pool.options[option] = True
-            for line, given in servers:
-                needs_none = option == "close_backups" and "backup" in given
-                if given.get(word, action) != action:
-                    self.notes.add(line.place, word, f"expected `{action}`; left out")
-                elif option in self.pool.options and not (word in given or needs_none):
-                    instead = f"`{option}` applies to all backends of the pool, also to this one"
-                    self.notes.add(line.place, f"a server without {word}", instead)
+            for line, params in servers:
+                # `on-marked-up` belongs on the regular servers, so it is not missing from a backup.
+                is_exempt = option == "close_backups" and "backup" in params
+                if params.get(param, action) != action:
+                    self.notes.add(line.place, param, f"expected `{action}`; left out")
+                elif option in self.pool.options and not (param in params or is_exempt):
+                    advice = f"`{option}` applies to all backends of the pool, also to this one"
+                    self.notes.add(line.place, f"a server without {param}", advice)
 
-    def _discover(self, name: str, given: dict[str, str]) -> None:
+    def _discover(self, name: str, params: dict[str, str]) -> None:
         """Discover the backends of the pool through the SRV records of a name."""
         self.pool.options["discover"] = f"srv:{name}"
         servers = [
             server
-            for server in self.known.resolvers.get(given.get("resolvers", ""), ())
+            for server in self.known.resolvers.get(params.get("resolvers", ""), ())
             if fits("pool.*.resolvers", server)
         ]
         if servers:
             self.pool.options["resolvers"] = servers
             self.used.add("resolvers")
 
-    def _read_parameters(self, line: Line, given: dict[str, str]) -> None:
+    def _read_parameters(self, line: Line, params: dict[str, str]) -> None:
         """Read the options of a server that apply to its whole pool."""
-        self.has_cookies |= bool(given.get("cookie"))
-        for word, value in given.items():
-            instead = advice_for(SERVER, word, f"server: {word} {value}")
+        self.has_cookies |= bool(params.get("cookie"))
+        for word, value in params.items():
+            advice = advice_for(SERVER, word, f"server: {word} {value}")
             if (word, value) == ("proto", "fcgi"):
-                instead = "backends must speak HTTP: put a web server in front of the application"
-                self.notes.add(line.place, "proto of a server", instead)
-            elif instead:
-                self.unused.append((word, line, instead))
+                advice = "backends must speak HTTP: put a web server in front of the application"
+                self.notes.add(line.place, "proto of a server", advice)
+            elif advice:
+                self.unused.append((word, line, advice))
         self.used |= {"cookie", "maxconn", "slowstart", "inter", "rise", "fall"}
-        limit_connections(self.notes, self.pool, line.place, given.get("maxconn", ""))
-        start_slowly(self.notes, self.pool, line.place, seconds_of(given.get("slowstart", "0")))
-        self._read_transport(line, given)
+        limit_connections(self.notes, self.pool, line.place, params.get("maxconn", ""))
+        start_slowly(self.notes, self.pool, line.place, seconds_of(params.get("slowstart", "0")))
+        self._read_transport(line, params)
+        # The pool has one value for each of these, so the last server's wins.
         health = self.pool.options.setdefault("health", {})
-        if (seconds := seconds_of(given.get("inter", ""))) is not None:
+        if (seconds := seconds_of(params.get("inter", ""))) is not None:
             health["interval"] = seconds
         for word in ("rise", "fall"):
-            if (count := parse_number(given.get(word, ""))) is not None:
+            if (count := parse_number(params.get(word, ""))) is not None:
                 health[word] = count
 
-    def _read_transport(self, line: Line, given: dict[str, str]) -> None:
+    def _read_transport(self, line: Line, params: dict[str, str]) -> None:
+        """Read a server's parameters for HTTP/2 and TLS into the options of the pool."""
         options = self.pool.options
         self.used |= {"proto", "alpn", "npn", "ssl", "force-tlsv13", "ssl-min-ver", "sni", "crt"}
         self.used |= {"verify", "verifyhost", "ca-file", "crl-file"}
-        if "h2" in (given.get("proto"), given.get("alpn")):
+        if "h2" in (params.get("proto"), params.get("alpn")):
             options["protocol"] = "h2"
-        if "ssl" not in given:
+        if "ssl" not in params:
             return
+
         tls: dict[str, Any] = options.setdefault("tls", {})
-        if given.keys() & {"force-tlsv13", "no-tlsv12"} or given.get("ssl-min-ver") == "TLSv1.3":
+        if params.keys() & {"force-tlsv13", "no-tlsv12"} or params.get("ssl-min-ver") == "TLSv1.3":
             tls["min_version"] = "1.3"
-        constant = re.fullmatch(r"str\(([^)]*)\)", given.get("sni", ""))
-        server_name = given.get("verifyhost") or (constant[1] if constant else "")
+
+        constant_sni = re.fullmatch(r"str\(([^)]*)\)", params.get("sni", ""))
+        server_name = params.get("verifyhost") or (constant_sni[1] if constant_sni else "")
         if server_name and fits("pool.*.tls.server_name", server_name):
             if tls.setdefault("server_name", server_name) != server_name:
-                instead = (
+                advice = (
                     "meshlb expects the same name in the certificates of all backends of a pool, "
                     f"here {tls['server_name']}"
                 )
-                self.notes.add(line.place, f"{server_name} of a server", instead)
-        elif _REQUESTED_HOST.fullmatch(given.get("sni", "")) and "h2" not in given.values():
+                self.notes.add(line.place, f"{server_name} of a server", advice)
+        elif _REQUESTED_HOST.fullmatch(params.get("sni", "")) and "h2" not in params.values():
             tls["use_request_host"] = True
-        elif "sni" in given:
+        elif "sni" in params:
             self.notes.add(
                 line.place,
-                f"sni {given['sni']}",
+                f"sni {params['sni']}",
                 "meshlb asks all backends of a pool for the same `server_name`",
             )
-        if self._verifies(given):
-            self._read_authority(line, given, tls)
+
+        if self._verifies(params):
+            self._read_authority(line, params, tls)
         else:
-            tls.setdefault("verify", False)
-        if "crt" in given:
-            self._read_own_certificate(line, given["crt"], tls)
+            tls.setdefault("verify", False)  # An earlier server that is verified takes precedence.
+        if "crt" in params:
+            self._read_own_certificate(line, params["crt"], tls)
 
-    def _verifies(self, given: Mapping[str, str]) -> bool:
+    def _verifies(self, params: Mapping[str, str]) -> bool:
+        """Return whether HAProxy verifies the certificate of a server."""
         default = "required" if self.known.verifies else "none"
-        return "ssl" in given and given.get("verify", default) != "none"
+        return "ssl" in params and params.get("verify", default) != "none"
 
-    def _read_authority(self, line: Line, given: Mapping[str, str], tls: dict[str, Any]) -> None:
+    def _read_authority(self, line: Line, params: Mapping[str, str], tls: dict[str, Any]) -> None:
         """Read a server's `ca-file`. If one server is verified, its whole pool is."""
         tls["verify"] = True
-        if "crl-file" in given:
-            instead = "meshlb also accepts revoked certificates from backends"
-            self.notes.add(line.place, f"crl-file {given['crl-file']}", instead, exposes=True)
-        authority = given.get("ca-file", "@system-ca")
-        if not authority.startswith("@"):
-            path = self.known.authorities / authority
+        if "crl-file" in params:
+            advice = "meshlb also accepts revoked certificates from backends"
+            self.notes.add(line.place, f"crl-file {params['crl-file']}", advice, exposes=True)
+        ca_file = params.get("ca-file", "@system-ca")
+        if not ca_file.startswith("@"):  # `@system-ca` is the system's store, and not a file.
+            path = self.known.authorities / ca_file
             try:
                 read_certificates(path)
                 tls["ca"] = str(path)
             except ValueError:
-                instead = f"set `ca` in pool.{self.pool.name}.tls once this file is readable here"
-                self.notes.add(line.place, f"ca-file {authority}", instead)
+                advice = f"set `ca` in pool.{self.pool.name}.tls once this file is readable here"
+                self.notes.add(line.place, f"ca-file {ca_file}", advice)
         address = backend_address(line.words[2])
         if "server_name" not in tls and address is not None and _is_ip(address.host):
-            instead = (
+            advice = (
                 f"set `server_name` in pool.{self.pool.name}.tls, unless the certificate is for "
                 "the IP address"
             )
-            self.notes.add(line.place, f"the name in the certificate of {address}", instead)
+            self.notes.add(line.place, f"the name in the certificate of {address}", advice)
 
     def _read_own_certificate(self, line: Line, name: str, tls: dict[str, Any]) -> None:
+        """Read a server's `crt`, the client certificate whose key is in it or in `FILE.key`."""
         path = self.known.certificates / name
         key = Path(f"{path}.key")
         try:
@@ -363,94 +405,109 @@ class _Reader:
         if is_pair:
             tls |= {"cert": str(path), "key": str(key)}
         else:
-            instead = (
+            advice = (
                 "found no certificate with its key: set `cert` and `key` in "
                 f"pool.{self.pool.name}.tls"
             )
-            self.notes.add(line.place, f"crt {name} of a server", instead)
+            self.notes.add(line.place, f"crt {name} of a server", advice)
 
     # Stickiness ----------------------------------------------------------------------------
 
-    def read_stickiness(self, section: str) -> None:
-        """Read how clients are recognised.
+    def read_stickiness(self, section_name: str) -> None:
+        """Convert the `cookie`, `stick` and `balance` lines into the pool's sticky rules.
 
         HAProxy follows its cookie first, then the stick table. `balance` chooses only for clients
-        that neither of them knows.
+        that neither of them knows. `section_name` is also the name of the section's own table.
         """
         rules: list[Options] = []
         cookie = self._take("cookie")
         if cookie is not None and cookie.words[1:]:
-            _, name, *rest = cookie.words
-            if self.has_cookies or "dynamic" in rest:
-                rules.append(_cookie(name, rest))
-                self._note_cookie(cookie, rest)
+            _, name, *arguments = cookie.words
+            if self.has_cookies or "dynamic" in arguments:
+                rules.append(_cookie(name, arguments))
+                self._note_cookie(cookie, arguments)
         for line in self.lines:
             match line.words:
-                case ("appsession", name, *rest):
-                    rules.append({"by": "app-cookie", "name": name, **_ttl(rest, "timeout")})
-                case ("stick", _, _, *rest):
-                    self._read_stick(rules, line, after(rest, "table") or section)
+                case ("appsession", name, *arguments):
+                    rules.append({"by": "app-cookie", "name": name, **_ttl(arguments, "timeout")})
+                case ("stick", _, _, *arguments):
+                    self._read_stick(rules, line, after(arguments, "table") or section_name)
                 case _:
                     continue
             self.known.used.mark(line)
         self._read_balance(rules)
+
+        # `follow_haproxy` converts these two, or adds notes on them.
         self._take("dynamic-cookie-key")
         self._take("use-server")
         follow_haproxy(self.pool, self.lines, self.added, rules, self.notes)
         if rules:
             self._follow_tables()
         self.pool.stick(rules)
+
         # HAProxy moves clients off a backup unless a stick table or its cookie binds them to it.
-        binds = any(
+        sticks_to_every_server = any(
             line.words[0] == "stick" or (line.words[0] == "cookie" and "dynamic" in line.words)
             for line in self.lines
         )
         self.used.add("non-stick")
-        for given, options in self.added if rules else ():
-            if "non-stick" in given or ("backup" in given and not (binds or "cookie" in given)):
-                options["sticky"] = False
+        if rules:
+            for params, options in self.added:
+                is_bound = sticks_to_every_server or "cookie" in params
+                if "non-stick" in params or ("backup" in params and not is_bound):
+                    options["sticky"] = False
 
     def _follow_tables(self) -> None:
         """Prepare the pool for the entries of its stick tables, and say how to load them."""
         for line in filter(None, map(self.known.counters.line_of, sorted(self.pool.tables))):
-            instead = (
+            advice = (
                 "to keep users logged in, load the table with `meshlb restore --haproxy-table`: "
                 "see docs/moving.md"
             )
-            self.notes.add(line.place, "the entries of this table", instead)
+            self.notes.add(line.place, "the entries of this table", advice)
+        # HAProxy truncates string keys, so meshlb needs their length to find the loaded entries.
         lengths = filter(None, map(self.known.counters.key_length, self.pool.tables))
         if fits("pool.*.old_proxy.key_length", length := min(lengths, default=0)):
             self.pool.options.setdefault("old_proxy", {})["key_length"] = length
 
     def _read_stick(self, rules: list[Options], line: Line, table: str) -> None:
-        """Read a `stick` line. A rule of meshlb both stores its key and looks it up."""
-        _, verb, key, *_ = line.words
+        """Add the sticky rules for a `stick` line that uses `table`.
+
+        HAProxy has separate lines to store a key (`store-request`, `store-response`) and to look it
+        up (`match`), but a rule of meshlb does both.
+        """
+        _, verb, line_sample, *_ = line.words
         self.pool.tables.add(table)
         ttl = self.known.counters.expiry_s(table) or HASHED_TTL_S
         if verb in ("on", "match"):
-            self._add_key(rules, line, key, ttl)
+            self._add_key(rules, line, line_sample, ttl)
             return
-        matched = self.known.counters.keys_matched_in(table)
-        learned = [
-            each
-            for each in matched
-            if _is_learned(each, key) or self._keys(each) == self._keys(key)
+
+        # This line only stores a key. Find the samples by which that key is looked up.
+        matched_samples = self.known.counters.keys_matched_in(table)
+        lookups = [
+            sample
+            for sample in matched_samples
+            if _is_learned(sample, line_sample) or self._keys(sample) == self._keys(line_sample)
         ]
-        if matched and not learned:
+        if matched_samples and not lookups:
             self.notes.unsticks(line, SAME_NAME)
         elif not (last_line(self.lines, "stick", "on") or last_line(self.lines, "stick", "match")):
-            for each in learned:  # Another section follows the sessions that begin here.
-                self._add_key(rules, line, each, ttl)
+            # Only another section looks up the sessions that begin here, so add its rules here too.
+            for sample in lookups:
+                self._add_key(rules, line, sample, ttl)
 
     def _add_key(self, rules: list[Options], line: Line, sample: str, ttl: float) -> None:
         rules += rules_for(self._keys(sample), ttl, line, self.notes, rules)
 
     def _keys(self, sample: str) -> Keys:
-        """Return the keys for a sample of HAProxy, such as `src` or `req.cook(JSESSIONID)`."""
-        stored = (stored_by(self.lines, front) for front in self.fronts or [{}])
-        return either(key for each in stored for key in keys_of(sample, each))
+        """Return the parts of a request that a sample such as `req.cook(SID)` comes from."""
+        # The sample may read a variable or a header that a frontend or this section has set.
+        values_by_frontend = (stored_by(self.lines, values) for values in self.fronts or [{}])
+        return either(key for values in values_by_frontend for key in keys_of(sample, values))
 
     def _read_balance(self, rules: list[Options]) -> None:
+        """Convert `balance`. A hash of something that identifies a client adds a sticky rule."""
         line = self._take("balance")
         if line is None or len(line.words) < 2:
             return
@@ -463,19 +520,23 @@ class _Reader:
             rules.append({"by": "source-ip", "ttl": HASHED_TTL_S})
         elif algorithm == "uri":
             self._read_uri_hash(rules, line)
-        elif algorithm in ("hash", "url_param") or "(" in algorithm:
+        elif algorithm in ("hash", "url_param") or "(" in algorithm:  # Or `hdr(NAME)`, for example.
             self._read_hash(rules, line)
         elif algorithm not in ("roundrobin", "static-rr", "random"):
             self.notes.about(line, "meshlb sends new sessions to the backends in turn")
 
     def _read_hash(self, rules: list[Options], line: Line) -> None:
+        """Convert `balance hash SAMPLE`, `balance url_param NAME` or `balance hdr(NAME)`."""
         argument = "".join(line.words[2:3])
         sample = {"hash": argument, "url_param": f"urlp({argument})"}.get(line.value, line.value)
-        keys = self._keys(sample + ",field(-2,.)" * (argument == "use_domain_only"))
+        if argument == "use_domain_only":  # Hash only the `example` of `www.example.com`.
+            sample += ",field(-2,.)"
+        keys = self._keys(sample)
         if hash_url(self.pool, keys, line, self.notes, rules):
             return
         self.pool.options["balance"] = "rendezvous"
         if any(rule["by"] == "source-ip" for rule in rules):
+            # Every client has an address, so a rule after that one would never be used.
             self.notes.about(line, "meshlb chooses the backend of a new client by its address")
             return
         rules += rules_for(keys, HASHED_TTL_S, line, self.notes, rules)
@@ -483,10 +544,11 @@ class _Reader:
             self.notes.unsticks(line, "meshlb looks for the parameter only in the URL")
 
     def _read_uri_hash(self, rules: list[Options], line: Line) -> None:
-        """Read `balance uri`. Only a rule can hash the beginning of a path."""
+        """Convert `balance uri`. With `depth` or `len` it needs a sticky rule, not `hash_by`."""
         key = TARGET if "whole" in line.words else PATH
         depth, length = (parse_number(after(line.words, word)) for word in ("depth", "len"))
         if depth or length:
+            # Keep only the first `depth` segments, or else the first `length` characters.
             key = key.narrowed(f"^((?:/[^/]*){{1,{depth}}})" if depth else f"^(.{{1,{length}}})")
         if depth and length:
             self.notes.unsticks(line, "only `depth` limits the key: see `regex` of the rule")
@@ -495,60 +557,66 @@ class _Reader:
             rules.append(key.rule(HASHED_TTL_S))
             self.notes.about(line, AS_FOR_CACHES)
 
-    def _note_cookie(self, line: Line, rest: Sequence[str]) -> None:
+    def _note_cookie(self, line: Line, arguments: Sequence[str]) -> None:
         """Add notes on attributes of HAProxy's cookie that meshlb's lacks."""
         for word in _COOKIES:
-            if word in rest:
+            if word in arguments:
                 self.notes.add(line.place, f"{line.text}: {word}", _COOKIES[word])
-        if "secure" in rest and not self.known.has_tls:
-            instead = (
+        if "secure" in arguments and not self.known.has_tls:
+            advice = (
                 "the cookie becomes `Secure` once `trusted_proxies` lists the proxy that "
                 "terminates TLS"
             )
-            self.notes.about(line, instead)
-        for word, value in pairwise(rest):
-            is_known = value.lower().startswith("samesite=") or _is_partitioned(value, rest)
-            if word == "attr" and not is_known:
-                instead = "meshlb cannot set this attribute"
-                self.notes.add(line.place, f"{line.text}: attr {value}", instead)
+            self.notes.about(line, advice)
+        for word, value in pairwise(arguments):
+            is_supported = value.lower().startswith("samesite=") or _is_partitioned(
+                value, arguments
+            )
+            if word == "attr" and not is_supported:
+                advice = "meshlb cannot set this attribute"
+                self.notes.add(line.place, f"{line.text}: attr {value}", advice)
 
     # Health --------------------------------------------------------------------------------
 
     def read_health(self) -> None:
+        """Convert the health checks of the section into the `health` of the pool."""
         health = self.pool.options.setdefault("health", {})
         if (seconds := timeout_of(self.lines, "check")) is not None:
             health["timeout"] = seconds
         elif self.checked:  # HAProxy then gives a check its whole interval.
-            intervals = (seconds_of(each.given.get("inter", "2s")) or 0 for each in self.checked)
+            intervals = (
+                seconds_of(server.given.get("inter", "2s")) or 0 for server in self.checked
+            )
             health["timeout"] = max(intervals)
         self.used |= {"check", "check-ssl", "addr", "port"}
         self.known.used.mark(*filter(is_of_checks, self.lines))
         if self.checked:
             read_checks(self.lines, self.checked, self.pool, self.notes)
-        drains = self._take("http-check", "disable-on-404")
-        if drains and "path" in health and health.get("status") != "404":
+        drains_on_404 = self._take("http-check", "disable-on-404")
+        if drains_on_404 and "path" in health and health.get("status") != "404":
             health["drain_status"] = "404"
 
 
 def _is_learned(matched: str, stored: str) -> bool:
-    """Return whether two samples use one name, like `req.cook(SID)` and `res.cook(SID)`."""
-    one, other = (
-        ("hdr" in each, re.sub(r".*?\(([^,)]*).*", r"\1", each).lower())
-        for each in (matched, stored)
+    """Return whether two samples name the same thing, like `req.cook(SID)` and `res.cook(SID)`."""
+    # Reduce each to (whether it is a header, its first argument).
+    matched_name, stored_name = (
+        ("hdr" in sample, re.sub(r".*?\(([^,)]*).*", r"\1", sample).lower())
+        for sample in (matched, stored)
     )
-    return one == other
+    return matched_name == stored_name
 
 
-def _transport_of(given: Mapping[str, str]) -> tuple[object, ...]:
+def _transport_of(params: Mapping[str, str]) -> tuple[object, ...]:
     """Return what all backends of a pool must have in common: TLS, and HTTP/2."""
-    return "ssl" in given, "h2" in (given.get("proto"), given.get("alpn"))
+    return "ssl" in params, "h2" in (params.get("proto"), params.get("alpn"))
 
 
-def _proxy_header_version(given: Mapping[str, str]) -> str | None:
+def _proxy_header_version(params: Mapping[str, str]) -> str | None:
     """Return the version of the PROXY header that a server expects; None if it expects none."""
-    if any(word.startswith("send-proxy-v2") for word in given):
+    if any(word.startswith("send-proxy-v2") for word in params):
         return "v2"
-    return "v1" if "send-proxy" in given else None
+    return "v1" if "send-proxy" in params else None
 
 
 def _is_ip(host: str) -> bool:
@@ -556,29 +624,33 @@ def _is_ip(host: str) -> bool:
 
 
 def _ttl(words: Sequence[str], name: str) -> Options:
+    """Return the `ttl` option for the time that follows `name` in `words`; empty without one."""
     seconds = seconds_of(after(words, name))
     return {} if seconds is None else {"ttl": seconds}
 
 
-def _is_partitioned(attribute: str, rest: Sequence[str]) -> bool:
-    """Return whether an attribute is `Partitioned`; browsers want `SameSite=None` with it."""
-    return attribute.lower() == "partitioned" and "samesite=none" in " ".join(rest).lower()
+def _is_partitioned(attribute: str, arguments: Sequence[str]) -> bool:
+    """Return whether an attribute is `Partitioned`, with the `SameSite=None` that browsers want."""
+    return attribute.lower() == "partitioned" and "samesite=none" in " ".join(arguments).lower()
 
 
-def _cookie(name: str, rest: Sequence[str]) -> Options:
+def _cookie(name: str, arguments: Sequence[str]) -> Options:
     """Return the rule for `cookie NAME insert …`; with `prefix` the cookie is the application's."""
-    if "prefix" in rest:
+    if "prefix" in arguments:
         return {"by": "app-cookie", "name": name, "ttl": HASHED_TTL_S}
     rule: Options = {"by": "cookie", "name": name}
-    idle, life = (seconds_of(after(rest, word), unit="s") for word in ("maxidle", "maxlife"))
-    if life is not None:
-        rule["max_age"] = life
-    # Without `maxidle` the cookie is valid until the browser is closed.
-    times = [HASHED_TTL_S if idle is None else idle, *([] if life is None else [life])]
-    rule["ttl"] = min(times)
-    same_site = re.search(r"SameSite=(Lax|Strict|None)", " ".join(rest), re.IGNORECASE)
+    idle_s, life_s = (
+        seconds_of(after(arguments, word), unit="s") for word in ("maxidle", "maxlife")
+    )
+    if life_s is not None:
+        rule["max_age"] = life_s
+    # Without `maxidle` HAProxy's cookie is valid until the browser is closed, but a pin needs a
+    # `ttl`. It need not outlive the cookie.
+    limits_s = [HASHED_TTL_S if idle_s is None else idle_s, *([] if life_s is None else [life_s])]
+    rule["ttl"] = min(limits_s)
+    same_site = re.search(r"SameSite=(Lax|Strict|None)", " ".join(arguments), re.IGNORECASE)
     if same_site:
         rule["same_site"] = same_site[1].lower()
-    if any(_is_partitioned(word, rest) for word in rest):
+    if any(_is_partitioned(word, arguments) for word in arguments):
         rule["partitioned"] = True
-    return {**rule, **cookie_domain(after(rest, "domain"))}
+    return {**rule, **cookie_domain(after(arguments, "domain"))}

@@ -1,17 +1,17 @@
-"""Converts the rules of HAProxy into the routes of one listener, in the same order.
+"""Converts the rules of an HAProxy frontend into the routes of one listener, in the same order.
 
 Denials and redirects come first, then each `use_backend`, then `default_backend`. A rule that no
-route can express is *lost*, and becomes a note for the user. If it may have kept clients out, its
-place is *closed*: all requests that it might have matched are refused.
+route can express becomes a note for the user. If it may have kept clients out, the import also
+fails closed: the new file refuses all requests that the rule might have matched.
 
-`ListenerRoutes.read` turns each rule into a `Condition` (an OR of *cases*; see `routing.criteria`)
-and a `Target`, and `rows` returns a route for each case. Routes are a flat list, so a backend's
-rules are combined with `first`, the condition that leads to it. If `use_backend api if A` leads to
-`http-request deny if B`, the routes are "A and B: refuse", and then "A: pool api".
+`ListenerRoutes.read` turns each rule into a `Target` and a `Condition`. A condition is an OR of
+cases, and a case is an AND of criteria (see `routing.criteria`). `rows` returns a route for each
+case. Routes are a flat list, so a backend's rules are combined with a precondition, which is the
+condition that leads to the backend. If `use_backend api if A` leads to `http-request deny if B`,
+the routes are "A and B: refuse", and then "A: pool api".
 
-An *answer* is a response of the proxy itself, a *choice* is a `use_backend` or `default_backend`,
-and an *edit* is a rule that changes the request. HAProxy's later rules see an edit, but routes
-match only what the client sent. For `bias` and `is_exact`, see `ClientContext`.
+Some rules edit the request, as `set-header` and `replace-path` do. HAProxy's later rules see the
+edited request, but routes match only what the client sent.
 """
 
 import re
@@ -44,6 +44,9 @@ from meshlb.foreign_config.haproxy.answers import (
 )
 from meshlb.foreign_config.haproxy.binds import Globals
 from meshlb.foreign_config.haproxy.conditions import (
+    ALLOWS,
+    DENIES,
+    NEUTRAL,
     Acls,
     ClientContext,
     condition_of,
@@ -112,23 +115,24 @@ _KEPT_PATH: Final = (
 )
 
 _CHOICES: Final = ("use_backend", "default_backend")
+"""The keywords of the backend switching rules, which choose the backend for a request."""
 
 _NOT_IN_ROUTES: Final = ("unknown", "login", "over", "status")
-"""Criteria that routes do not have."""
+"""The kinds of criteria that no route can test; `over` means that a client exceeds a rate."""
 
 
 @dataclass(slots=True)
 class ProxySection:
-    """A section, and how it handles the requests that reach it.
+    """A `frontend`, `backend` or `listen` section, and how it handles the requests that reach it.
 
     Attributes:
         name: the name of the section.
         lines: the lines of its `defaults`, followed by its own.
-        acls: the ACLs among them.
-        pool: the pool of its servers; empty if it has none.
-        has_answers: whether it answers with more than an error.
+        acls: the ACLs among those lines.
+        pool: the name of the pool that was made of its servers; empty for a frontend.
+        has_answers: whether it has anything to pass requests to; an empty backend only answers 503.
         rules: its rules, in the order of evaluation.
-        edits: the rules that change what later rules see.
+        edits: the rules that change the request or the client's address for later rules.
     """
 
     name: str
@@ -141,7 +145,7 @@ class ProxySection:
 
     def __post_init__(self) -> None:
         self.rules = access.in_turn(self.lines)
-        self.edits = [each for each in self.rules if access.changed_by(each) or _sets_address(each)]
+        self.edits = [rule for rule in self.rules if access.changed_by(rule) or _sets_address(rule)]
 
     @property
     def is_http(self) -> bool:
@@ -150,22 +154,23 @@ class ProxySection:
 
     @property
     def is_guarded(self) -> bool:
-        """Whether it may refuse requests."""
-        rules = (each for each in self.rules if each.words[0] not in _CHOICES)
+        """Whether the section may refuse requests, by a rule or because it has no servers."""
+        rules = (rule for rule in self.rules if rule.words[0] not in _CHOICES)
         return not self.has_answers or any(map(access.may_refuse, rules))
 
 
 @dataclass(slots=True)
 class ListenerRoutes:
-    """The routes of a listener while they are being made.
+    """Builds the routes of one listener from the rules of its frontend and of its backends.
 
     Attributes:
-        draft: receives the notes.
-        listener: receives the settings for all of its requests.
-        client: what all of its clients have in common.
-        own: the section `frontend` or `listen`.
-        served: all sections with servers, by name.
-        known: the settings in `global`.
+        draft: the new configuration, which receives the notes for the user.
+        listener: receives the settings that apply to all of its requests.
+        client: what all clients of the listener have in common, for converting conditions.
+        own: the `frontend` or `listen` section.
+        served: all `backend` and `listen` sections, by name.
+        known: the settings in `global`, and the record of which lines have been converted.
+        rules: the rules that have been converted so far, and their routes.
     """
 
     draft: Draft
@@ -178,20 +183,27 @@ class ListenerRoutes:
     rewrites: Sequence[Line] = ()
     """The frontend's path rewrites, which are converted as if each backend had them."""
     _own_places: set[SourceLine] = field(init=False)
+    """The positions of the frontend's lines. A backend has the same position for a line that both
+    inherit from one `defaults`.
+    """
     _buffers_all: bool = field(init=False)
+    """Whether the frontend has `option http-buffer-request`, which applies to all its routes."""
     _has_guards: bool = field(init=False)
     """Whether a backend may refuse requests, so that access depends on which one is chosen."""
     _denied: dict[str, Condition] = field(init=False)
-    """Where each backend may refuse requests."""
+    """For each backend that the frontend can choose, the requests that it may refuse."""
 
     def __post_init__(self) -> None:
         self._own_places = {line.place for line in self.own.lines}
         self._buffers_all = self._buffers_requests(self.own)
         self._has_guards = any(self.served[name].is_guarded for name in self._backends())
         has_default = self.own.has_answers or last_line(self.own.lines, "default_backend")
+        # Without a default backend, a request that matches no rule is refused. So then, too, the
+        # choice of a backend is access control.
         self.client = replace(self.client, is_exact=self._has_guards or not has_default)
 
     def _backends(self) -> list[str]:
+        """Return the backends that the frontend can choose; all, if it computes a name."""
         names = {line.value for line in self.own.rules if line.words[0] in _CHOICES}
         return sorted(self.served if "%" in "".join(names) else names & self.served.keys())
 
@@ -201,23 +213,26 @@ class ListenerRoutes:
         return self.listener.protocol == "http"
 
     def read(self) -> None:
-        """Convert all rules.
+        """Convert all rules of the frontend, and of the backends that it can choose.
 
         Raises:
             TooManyCasesError: they need too many routes.
         """
         self.rewrites = self._early_rewrites()
-        led = self._backends() if self.is_http else ()
-        self._denied = {name: self._denied_by(self.served[name]) for name in led}
+        backend_names = self._backends() if self.is_http else ()
+        self._denied = {name: self._denied_by(self.served[name]) for name in backend_names}
+
+        # First come the frontend's edits of headers, which the routes below inherit.
         for line in self.own.lines:
             if line.words[0] in _CHOICES or line in self.rewrites:
-                self.known.used.mark(line)
+                self.known.used.mark(line)  # These are converted below, with their backends.
                 continue
             if not self.own.pool and rewrite_of(line) is not None:
-                instead = "routes match the path that the client sent: see `strip_prefix`"
-                self._lose_rewrite(line, self.own, ALWAYS, instead)
+                advice = "routes match the path that the client sent: see `strip_prefix`"
+                self._lose_rewrite(line, self.own, ALWAYS, advice)
             else:
                 self._edit_headers(line, self.listener.options, self.own)
+
         self._add_answers(self.own, ALWAYS)
         for line in self.own.lines:
             match line.words:
@@ -225,135 +240,191 @@ class ListenerRoutes:
                     self._use_map(line)
                 case ("use_backend", name, *_):
                     self._use_backend(line, name, ALWAYS)
-        last = last_line(self.own.lines, "default_backend")
-        if last is not None:
-            by_host = (each.option == "host" for case, _ in self.rules.routes for each in case)
-            if self._denied.get(last.value) and any(by_host):
+
+        default = last_line(self.own.lines, "default_backend")
+        if default is not None:
+            # Routes ignore the port in Host. So a request that HAProxy left to the default backend,
+            # and denied there, may now match a route for its host.
+            tests_host = (
+                criterion.option == "host" for case, _ in self.rules.routes for criterion in case
+            )
+            if self._denied.get(default.value) and any(tests_host):
                 self.draft.defaults["a host is tested with its port"] = "routes ignore the port"
-            self._use_backend(last, last.value, ALWAYS)
-        elif self.own.has_answers:
+            self._use_backend(default, default.value, ALWAYS)
+        elif self.own.has_answers:  # A `listen` section is its own default backend.
             line = Line(self.listener.place, ("listen", self.own.name))
             self._use_backend(line, self.own.name, ALWAYS)
         elif any(_has_path(case) for case, target in self.rules.routes if target.section):
+            # Only certain paths have a backend, and `..` must not lead into them.
             self._refuse_dot_segments(self.listener.place)
 
-    def _refuse_dot_segments(self, place: SourceLine) -> None:
-        """Keep `/admin/../x` from passing a rule for `/admin` that has no `refuse` or login."""
+    def _refuse_dot_segments(self, source_line: SourceLine) -> None:
+        """Add a route that refuses the paths with a `..` segment that no earlier route has taken.
+
+        Routes match the normalised path, so `/admin/../x` would otherwise bypass a rule for
+        `/admin`.
+        """
         self.draft.defaults.update(NO_DOT_SEGMENTS)
-        self._add(Target("", {"refuse": 403}, place=place), paths_of(DOT_SEGMENT) or ALWAYS)
+        self._add(Target("", {"refuse": 403}, place=source_line), paths_of(DOT_SEGMENT) or ALWAYS)
 
     def rows(self) -> list[Row]:
         """Return the routes, with the comments above their rules."""
-        places = {target.place for _, target in self.rules.routes}
+        rule_positions = {target.place for _, target in self.rules.routes}
         comments = {
             line.place: _comment_of(line, section.acls)
             for section in (self.own, *self.served.values())
             for line in section.lines
-            if line.place in places
+            if line.place in rule_positions
         }
-        for position, (case, target) in enumerate(self.rules.routes):
+        # A route without a login cannot tell users apart. If some users were denied by name, it
+        # fails closed for all requests that have credentials.
+        for route_index, (case, target) in enumerate(self.rules.routes):
             if target.login.barred and target.login.users is None:
-                logins = all_of([(case,), one_of([Criterion("header", "*", "Authorization")])])
+                with_credentials = all_of(
+                    [(case,), one_of([Criterion("header", "*", "Authorization")])]
+                )
                 self.close(
-                    target, "only a route with a login can refuse certain users", logins, position
+                    target,
+                    "only a route with a login can refuse certain users",
+                    with_credentials,
+                    route_index,
                 )
         return [self._row(case, target, comments) for case, target in self.rules.routes]
 
     def close(
-        self, target: Target, instead: str, where: Condition = ALWAYS, position: int | None = None
+        self,
+        target: Target,
+        advice: str,
+        condition: Condition = ALWAYS,
+        route_index: int | None = None,
     ) -> None:
-        """Close the place of a lost rule: all requests that get this far, and may match `where`."""
-        cases = any_of((frozenset(filter(_is_in_routes, case)),) for case in where)
-        if position is None:
-            position = len(self.rules.routes)
+        """Fail closed for a rule that cannot be converted: refuse all that it may have denied.
+
+        Args:
+            target: the rule's target, whose position and text the note quotes.
+            advice: the advice for that note.
+            condition: the requests that the rule may have matched.
+            route_index: the index of the route before which to refuse them; None means after all
+                routes so far.
+        """
+        # Dropping the criteria that routes cannot test only widens the refusal.
+        cases = any_of((frozenset(filter(_is_in_routes, case)),) for case in condition)
+        if route_index is None:
+            route_index = len(self.rules.routes)
             cases = self.rules.untaken(cases) if self.is_http else cases
-        places = [Requests(self.listener, options_of(case), position) for case in cases]
-        self.draft.lost.append(LostRule(target.place, target.title, instead, lambda: places))
+        affected = [Requests(self.listener, options_of(case), route_index) for case in cases]
+        self.draft.lost.append(LostRule(target.place, target.title, advice, lambda: affected))
 
     def _row(self, case: Case, target: Target, comments: Mapping[SourceLine, str]) -> Row:
+        """Return the route that sends the requests of `case` to `target`."""
         for criterion in in_order(case):
             if criterion.counterexample:
                 self._note_capitals(criterion, target)
-        lead = target.options or self._pool_options(target)
+        action = target.options or self._pool_options(target)
         if target.login.users is not None:
-            lead = self.known.users.guarded(
-                lead, target.login.users, target.login.realm, target.place, self.draft
+            action = self.known.users.guarded(
+                action, target.login.users, target.login.realm, target.place, self.draft
             )
-        elif "status_page" in lead and "from" not in options_of(case):
-            lead = {**lead, "from": [*PRIVATE]}
-            instead = "has no password, so the page is now visible only from private networks"
-            self.draft.notes.add(target.place, target.title, instead)
-        return Row(target.place, options_of(case, lead), comments.get(target.place, ""))
+        elif "status_page" in action and "from" not in options_of(case):
+            action = {**action, "from": [*PRIVATE]}
+            advice = "has no password, so the page is now visible only from private networks"
+            self.draft.notes.add(target.place, target.title, advice)
+        return Row(target.place, options_of(case, action), comments.get(target.place, ""))
 
     # Conditions ------------------------------------------------------------------------------
 
     def _condition(
         self, line: Line, section: ProxySection, client: ClientContext | None = None
     ) -> Condition:
-        start = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
-        words = () if start is None else line.words[start:]
+        """Return the converted `if` or `unless` condition of a line in `section`.
+
+        `client` replaces the listener's context for this one line.
+        """
+        if_index = next((n for n, word in enumerate(line.words) if word in ("if", "unless")), None)
+        words = () if if_index is None else line.words[if_index:]
         client = client or self.client
-        has_header = "proxy_protocol" in self.listener.options
-        if (has_header and line.value == "connection") or any(
-            map(_sets_address, self._edits_before(line, section))
-        ):
+        has_proxy_header = "proxy_protocol" in self.listener.options
+        # `tcp-request connection` rules run before the PROXY header is read, so their `src` is the
+        # proxy in front, and not the client that routes see.
+        sees_front_proxy = has_proxy_header and line.value == "connection"
+        if sees_front_proxy or any(map(_sets_address, self._edits_before(line, section))):
             client = replace(client, knows_address=False)
-        if has_header and client.bias:  # The PROXY header has the port too.
+        if has_proxy_header and client.bias != NEUTRAL:
+            # The PROXY header replaces `dst_port` too, so access must not depend on our own port.
             client = replace(client, changed=f"^dst_port|{client.changed}".rstrip("|"))
         return condition_of(words, section.acls, client)
 
     def _edits_before(self, line: Line, section: ProxySection) -> dict[Line, ProxySection]:
         """Return the edits that a request has passed when it reaches `line`, and their sections."""
-        found = {} if section is self.own else dict.fromkeys(self.own.edits, self.own)
-        turn = access.rule_set_of(line)
-        for each in section.edits:
-            is_later = each.place.file == line.place.file and each.place >= line.place
-            # The edit is in an earlier rule set, or in the same one and not below `line`.
-            if (access.rule_set_of(each), is_later) < (turn, True):
-                found[each] = section
-        return found
+        # A request that reaches a backend has passed all edits of the frontend.
+        edits = {} if section is self.own else dict.fromkeys(self.own.edits, self.own)
+        phase = access.rule_set_of(line)
+        for edit in section.edits:
+            is_later = edit.place.file == line.place.file and edit.place >= line.place
+            # The edit runs first if it is in an earlier phase, or in the same one and not below
+            # `line`.
+            if (access.rule_set_of(edit), is_later) < (phase, True):
+                edits[edit] = section
+        return edits
 
     def _changes(self, line: Line, section: ProxySection) -> tuple[str, Condition]:
-        """Return a regex for the tests of `line` that edits affect, and the edited requests."""
+        """Find out which tests in the condition of `line` see a request that was edited before.
+
+        Returns:
+            A regular expression that matches those tests, which is empty if there are none; and the
+            condition for the requests that the edits may have changed.
+        """
         tests = "\n".join(map(" ".join, tests_in([line], section.acls)))
-        earlier = list[str]()
-        changed = list[str]()
-        where = NEVER
+        unrelated_regexes = list[str]()
+        relevant_regexes = list[str]()
+        edited_requests = NEVER
         for edit, owner in self._edits_before(line, section).items():
-            if not (pattern := access.changed_by(edit)):
+            if not (regex := access.changed_by(edit)):
                 continue
-            if re.search(f"(?im){pattern}", tests):
-                client = replace(self.client, is_exact=True, bias=1, changed="|".join(earlier))
-                edited = [self._condition(edit, owner, client), access.paths_changed_by(edit)]
-                where = any_of([where, all_of(edited)])
-                changed.append(pattern)
+            if re.search(f"(?im){regex}", tests):
+                # The edit's own condition may see earlier edits. Like that of a `deny`, it may be
+                # converted to match too much, but not too little.
+                context = replace(
+                    self.client, is_exact=True, bias=DENIES, changed="|".join(unrelated_regexes)
+                )
+                parts = [self._condition(edit, owner, context), access.paths_changed_by(edit)]
+                edited_requests = any_of([edited_requests, all_of(parts)])
+                relevant_regexes.append(regex)
             else:
-                earlier.append(pattern)
-        return "|".join(changed), where
+                unrelated_regexes.append(regex)
+        return "|".join(relevant_regexes), edited_requests
 
     def _may_hold(self, line: Line, section: ProxySection, client: ClientContext) -> Condition:
-        """Return the requests that may match `line`, allowing for earlier edits.
+        """Return the requests that may match `line`, taking earlier edits into account.
 
-        For an `allow` (a negative bias), return the requests that may fail to match instead.
+        If the rule `ALLOWS`, return the requests that may fail to match it instead.
         """
-        changed, edited = self._changes(line, section)
-        plain = self._condition(line, section, client)
-        if not changed:
-            return negated(plain) if client.bias < 0 else plain
-        doubt = self._condition(line, section, replace(client, changed=changed))
-        if client.bias < 0:
-            plain = negated(plain)
-            doubt = negated(doubt)
-        return any_of([plain, all_of([edited, doubt])])
+        edited_tests, edited_requests = self._changes(line, section)
+        if_unedited = self._condition(line, section, client)
+        if not edited_tests:
+            return negated(if_unedited) if client.bias == ALLOWS else if_unedited
+
+        # For an edited request, the results of the affected tests are unknown.
+        if_edited = self._condition(line, section, replace(client, changed=edited_tests))
+        if client.bias == ALLOWS:
+            if_unedited = negated(if_unedited)
+            if_edited = negated(if_edited)
+        return any_of([if_unedited, all_of([edited_requests, if_edited])])
 
     def _looks_at_path(self, line: Line, section: ProxySection) -> bool:
         return any(map(_has_path, self._condition(line, section)))
 
     def _add(
-        self, target: Target, condition: Condition, changes: Sequence[tuple[Case, TargetEdit]] = ()
+        self,
+        target: Target,
+        condition: Condition,
+        target_edits: Sequence[tuple[Case, TargetEdit]] = (),
     ) -> None:
-        """Add a rule, and a note for each case that routes cannot express."""
-        self.rules.add(self._expressible(condition, target), target, changes)
+        """Add the routes to `target`, and a note for each case that routes cannot express.
+
+        `target_edits` are edits of the target, each with the case in which it applies.
+        """
+        self.rules.add(self._expressible(condition, target), target, target_edits)
 
     def _expressible(self, condition: Condition, target: Target) -> Condition:
         """Return the cases that routes can express; the others become notes."""
@@ -361,130 +432,164 @@ class ListenerRoutes:
 
     def _note_if_inexpressible(self, case: Case, target: Target) -> bool:
         """Return whether routes cannot express a case; if so, add a note."""
-        unknown = [each for each in in_order(case) if each.option in _NOT_IN_ROUTES]
+        unknown = [criterion for criterion in in_order(case) if criterion.option in _NOT_IN_ROUTES]
         if not unknown:
             return False
-        advice = [each.value for each in unknown if each.option == "unknown"]
+        # The value of an `unknown` criterion is its advice; the others get a general one.
+        advice = [criterion.value for criterion in unknown if criterion.option == "unknown"]
         self._lose(target, [*advice, REFUSED][0], case)
         return True
 
-    def _lose(self, target: Target, instead: str, case: Case) -> None:
-        """Note a case of a rule that is left out, and close its place if it kept clients out."""
-        unknown = [each for each in case if each.option in _NOT_IN_ROUTES]
+    def _lose(self, target: Target, advice: str, case: Case) -> None:
+        """Add a note on a case of a rule that is left out; fail closed if it kept clients out."""
+        unknown = [criterion for criterion in case if criterion.option in _NOT_IN_ROUTES]
+        # The name of an `unknown` criterion begins with its kind: `load`, `address`, or `who` for a
+        # test of the client's identity.
         if any(
-            each.holds and (each.option == "over" or each.name[:4] == "load") for each in unknown
+            criterion.holds and (criterion.option == "over" or criterion.name[:4] == "load")
+            for criterion in unknown
         ):
-            closes = False  # A rate limit or an overload rule is not access control.
+            controls_access = False  # A rate limit or an overload rule is not access control.
         elif target.section:
             # Choosing a backend by an address, or for a lack of credentials, is access control.
-            closes = any(
-                each.name.startswith("address")
-                or (not each.holds and (each.option == "from" or each.name[:3] == "who"))
-                for each in case
+            controls_access = any(
+                criterion.name.startswith("address")
+                or (
+                    not criterion.holds
+                    and (criterion.option == "from" or criterion.name[:3] == "who")
+                )
+                for criterion in case
             )
         else:
-            closes = target.is_closed or access.turns_away(target.title, case)
-        if closes or (target.is_for_tls and not any(map(access.is_claim_of_tls, unknown))):
-            self.close(target, instead, (case,))
+            controls_access = target.is_closed or access.turns_away(target.title, case)
+
+        # A redirect to HTTPS also protects something, unless any client could avoid it by a header.
+        if controls_access or (target.is_for_tls and not any(map(access.is_claim_of_tls, unknown))):
+            self.close(target, advice, (case,))
         elif _is_route(target):
-            self.draft.notes.add(target.place, target.title, ROUTE_LOST + instead)
+            self.draft.notes.add(target.place, target.title, ROUTE_LOST + advice)
         else:
-            self.draft.notes.add(target.place, target.title, instead, exposes=target.is_for_tls)
+            self.draft.notes.add(target.place, target.title, advice, exposes=target.is_for_tls)
 
     def _note_capitals(self, criterion: Criterion, target: Target) -> None:
         """Add a note if the route and HAProxy's rule differ in a path's case sensitivity."""
-        is_narrower = "*" not in criterion.value[:-1]  # Patterns ignore case.
-        has_small_ones = (
-            not is_narrower and criterion.counterexample == criterion.counterexample.lower()
+        # A `*` before the end makes the path a glob, which ignores case.
+        is_case_sensitive = "*" not in criterion.value[:-1]
+        also_matches_lower_case = (
+            not is_case_sensitive and criterion.counterexample == criterion.counterexample.lower()
         )
-        is_other_way = is_narrower and criterion.holds
-        if is_other_way or has_small_ones:
-            instead = MISSES_CAPITALS if is_narrower else TAKES_CAPITALS % criterion.counterexample
-            self.draft.notes.add(target.place, target.title, instead)
+        misses_other_spellings = is_case_sensitive and criterion.holds
+        if misses_other_spellings or also_matches_lower_case:
+            advice = (
+                MISSES_CAPITALS if is_case_sensitive else TAKES_CAPITALS % criterion.counterexample
+            )
+            self.draft.notes.add(target.place, target.title, advice)
 
-    # Answers ---------------------------------------------------------------------------------
+    # Denials, redirects and fixed responses ----------------------------------------------------
 
-    def _add_answers(self, section: ProxySection, first: Condition) -> None:
-        """Add a section's denials, redirects and fixed responses, for requests matching `first`.
+    def _add_answers(self, section: ProxySection, precondition: Condition) -> None:
+        """Add the routes for a section's denials, redirects, fixed responses and statistics page.
 
-        `http-request allow` exempts requests from the later rules of its kind; for `tcp-request`,
-        `accept` does.
+        They apply only to the requests that match `precondition`. `http-request allow` exempts
+        requests from the later rules of its phase; for `tcp-request`, `accept` does.
         """
-        allowed: dict[int, list[Line]] = {}
-        used = self.known.used
-        switches = any(access.action_of(each) == "switch-mode" for each in section.rules)
-        has_requests = self.is_http or section.is_http or switches
-        page = page_of(section.lines, self.draft.notes, used)
-        at_page = all_of([first, one_of([Criterion("path", page[0])])]) if page else NEVER
+        allow_rules_by_phase: dict[int, list[Line]] = {}
+        used_lines = self.known.used
+        switches_mode = any(access.action_of(rule) == "switch-mode" for rule in section.rules)
+        parses_http = self.is_http or section.is_http or switches_mode
+        stats = page_of(section.lines, self.draft.notes, used_lines)  # (path, target), or None.
+        at_stats = all_of([precondition, one_of([Criterion("path", stats[0])])]) if stats else NEVER
+
         for line in sorted(section.lines, key=access.rule_set_of):
-            turn = access.rule_set_of(line)
-            is_ignored = turn and not has_requests and not line.words[0].startswith("tcp-")
+            phase = access.rule_set_of(line)  # It is 0 for a line that is not a rule.
+            # In TCP mode, HAProxy ignores the rules for HTTP.
+            is_ignored = phase and not parses_http and not line.words[0].startswith("tcp-")
             # HAProxy evaluates the rules of a `defaults` once, even if both sections inherit them.
-            is_repeated = turn and section is not self.own and line.place in self._own_places
-            before = allowed.setdefault(turn, [])
+            is_repeated = phase and section is not self.own and line.place in self._own_places
+            allow_rules = allow_rules_by_phase.setdefault(phase, [])
             if is_ignored or is_repeated or line.words[0] in _CHOICES:
                 pass
             elif access.action_of(line) in ("allow", "accept"):
-                before.append(line)
-            elif (turn or not used.has(line, section.lines)) and (
+                allow_rules.append(line)
+            elif (phase or not used_lines.has(line, section.lines)) and (
                 line.words[0] == DOUBTFUL or access.may_refuse(line)
             ):
-                is_of_page = page and line.text.startswith(("stats", f"{DOUBTFUL} stats"))
-                self._add_answer(line, section, before, at_page if is_of_page else first)
+                # A rule, or another line that nothing has converted, may refuse requests.
+                is_for_stats = stats and line.text.startswith(("stats", f"{DOUBTFUL} stats"))
+                self._add_answer(
+                    line, section, allow_rules, at_stats if is_for_stats else precondition
+                )
             else:
-                if before and access.changed_by(line):
+                if allow_rules and access.changed_by(line):
                     self.draft.notes.about(line, "an earlier `allow` no longer skips this line")
                 continue
-            used.mark(line, at=section.lines)
-        if page and self.is_http:
-            self._add(page[1], at_page)
+            used_lines.mark(line, at=section.lines)
+
+        if stats and self.is_http:
+            stats_path, stats_target = stats
+            self._add(stats_target, at_stats)
             # A made-up rule finds the requests that a rewrite may lead to the stats page.
-            behind_edits = Line(page[1].place, ("redirect", "if", "{", "path", page[0], "}"))
-            if page[1].is_closed and (edited := self._changes(behind_edits, section)[1]):
-                self.close(page[1], _AFTER_EDIT, all_of([first, edited]))
+            probe = Line(stats_target.place, ("redirect", "if", "{", "path", stats_path, "}"))
+            if stats_target.is_closed and (edited := self._changes(probe, section)[1]):
+                self.close(stats_target, _AFTER_EDIT, all_of([precondition, edited]))
+
+            # HAProxy's page took every path that begins with `stats uri`, so none of them reached a
+            # backend. The route for the page matches fewer, so refuse the others.
             uri = last_line(section.lines, "stats", "uri")
-            serves = section.has_answers or any(each.words[0] in _CHOICES for each in section.rules)
-            if serves and uri and uri.words[-1] == page[0] != "/":  # The page hid this prefix.
-                rest = Target("", {"refuse": 404}, title=uri.text, place=uri.place)
-                self._add(rest, all_of([first, paths_of(f"^{re.escape(page[0])}") or NEVER]))
-        elif page and has_requests:
-            self._lose(page[1], NO_ROUTES, frozenset())
+            serves = section.has_answers or any(rule.words[0] in _CHOICES for rule in section.rules)
+            if serves and uri and uri.words[-1] == stats_path != "/":
+                refusal = Target("", {"refuse": 404}, title=uri.text, place=uri.place)
+                self._add(
+                    refusal, all_of([precondition, paths_of(f"^{re.escape(stats_path)}") or NEVER])
+                )
+        elif stats and parses_http:
+            self._lose(stats[1], NO_ROUTES, frozenset())
 
     def _add_answer(
-        self, line: Line, section: ProxySection, allowed: Sequence[Line], first: Condition
+        self,
+        line: Line,
+        section: ProxySection,
+        allow_rules: Sequence[Line],
+        precondition: Condition,
     ) -> None:
-        """Add a line that may answer requests, or else close its place."""
+        """Add the routes for a line by which HAProxy itself may respond, or else fail closed.
+
+        `allow_rules` are the earlier `allow` rules, whose requests skip this line.
+        """
         title = line.text if section is self.own else f"{line.text} of backend {section.name}"
         target = Target("", {"refuse": 403}, title=title, place=line.place)
-        client = replace(self.client, is_exact=True, bias=1)
-        if line.words[0] == DOUBTFUL:
-            self.close(replace(target, title=line.value), line.words[2], first)
+        context = replace(self.client, is_exact=True, bias=DENIES)
+        if line.words[0] == DOUBTFUL:  # The rule's text and the advice follow this keyword.
+            self.close(replace(target, title=line.value), line.words[2], precondition)
             return
+
+        # Find out what a route has to do. `options` stay empty if no route can do it.
         options: Options = {}
-        instead = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
+        advice = f"{NO_COUNTERPART}, and may refuse requests: see `refuse` of a route"
         if line.text.startswith(("redirect", "http-request redirect")):
             options = redirection_by(line, self.draft.notes)
-            instead = _NO_REDIRECT
-            target = replace(target, options=options, is_for_tls=is_for_tls(line, client))
-            if not any(
-                access.turns_away(title, each)
-                for each in self._where(line, section, allowed, self.client)
-            ):
-                client = replace(client, bias=0)
+            advice = _NO_REDIRECT
+            target = replace(target, options=options, is_for_tls=is_for_tls(line, context))
+            cases = self._where(line, section, allow_rules, self.client)
+            if not any(access.turns_away(title, case) for case in cases):
+                context = replace(context, bias=NEUTRAL)  # This is only a moved page.
         elif own_status(line) is not None:
             options = answer_options(line, self.draft.notes)
-            instead = "set the `answer` of a route to its text"
+            advice = "set the `answer` of a route to its text"
             target = replace(target, options=options or target.options)
             if "refuse" in options:
-                self._refuse(target, line, section, allowed, first)
+                self._refuse(target, line, section, allow_rules, precondition)
                 return
-        elif "response" in line.words[0]:  # The request is gone by then.
-            client = replace(client, changed="^(?!src |status )")
-        for case in all_of([first, self._where(line, section, allowed, client)]):
-            is_lost = not options or any(each.option in _NOT_IN_ROUTES for each in case)
+        elif "response" in line.words[0]:
+            # The request is gone by then, so treat all tests but `src` and `status` as unknown.
+            context = replace(context, changed="^(?!src |status )")
+
+        for case in all_of([precondition, self._where(line, section, allow_rules, context)]):
+            is_lost = not options or any(test.option in _NOT_IN_ROUTES for test in case)
             if is_lost and access.hides_path(line, tests_in([line], section.acls), case):
-                advice = (each.value for each in in_order(case) if each.option == "unknown")
-                self.close(target, next(advice, instead), (case,))
+                # The value of an `unknown` criterion is a more specific advice.
+                hints = (test.value for test in in_order(case) if test.option == "unknown")
+                self.close(target, next(hints, advice), (case,))
             elif options and self.is_http:
                 if (
                     _has_path(case)
@@ -498,154 +603,199 @@ class ListenerRoutes:
                     replace(target, options={}), "see `answer` and `error_pages` of a route", case
                 )
             else:
-                self._lose(target, instead if self.is_http else NO_ROUTES, case)
+                self._lose(target, advice if self.is_http else NO_ROUTES, case)
 
     def _refuse(
         self,
         target: Target,
         line: Line,
         section: ProxySection,
-        allowed: Sequence[Line],
-        first: Condition,
+        allow_rules: Sequence[Line],
+        precondition: Condition,
     ) -> None:
-        """Add a rule that refuses clients: all, those without a login, or those above a rate."""
-        sections = [(each.lines, each.acls) for each in (section, self.own)]
-        rates = self.known.counters.rates_in([line, *allowed], section.acls, sections)
+        """Add a rule that refuses clients: all, those without a login, or those above a rate.
+
+        Only the first kind becomes a route of its own. A login or a rate limit is added to the
+        routes of later rules. `allow_rules` are the earlier `allow` rules, whose requests skip this
+        line.
+        """
+        sections = [(proxy.lines, proxy.acls) for proxy in (section, self.own)]
+        rates = self.known.counters.rates_in([line, *allow_rules], section.acls, sections)
         users = self.known.users if self.is_http else None
-        client = replace(self.client, users=users, rates=frozenset(rates), is_exact=True, bias=1)
-        for case in all_of([first, self._where(line, section, allowed, client)]):
-            logins = [each for each in case if each.option == "login"]
-            over = [each for each in case if each.option == "over"]
-            rest: Condition = (case.difference(logins, over),)
-            rate = rates[over[0].value] if len(over) == 1 and over[0].holds else None
+        context = replace(
+            self.client, users=users, rates=frozenset(rates), is_exact=True, bias=DENIES
+        )
+        for case in all_of([precondition, self._where(line, section, allow_rules, context)]):
+            login_tests = [criterion for criterion in case if criterion.option == "login"]
+            rate_tests = [criterion for criterion in case if criterion.option == "over"]
+            # The other criteria say to which requests the login or the limit applies.
+            scope: Condition = (case.difference(login_tests, rate_tests),)
+            has_one_rate = len(rate_tests) == 1 and rate_tests[0].holds
+            rate = rates[rate_tests[0].value] if has_one_rate else None
             if _has_path(case):
                 self.draft.defaults["access rules test the raw path"] = _NORMALISED
-            if logins and not over:
-                change = narrowed(target, logins, after(line.words, "realm") or self.own.name)
-            elif rate is None or logins or not (self.is_http or rate.is_of_connections):
+
+            if login_tests and not rate_tests:
+                edit = narrowed(target, login_tests, after(line.words, "realm") or self.own.name)
+            elif rate is None or login_tests or not (self.is_http or rate.is_of_connections):
+                # This is a plain refusal, or else a combination that ends in a note.
                 self._add(target, (case,))
                 continue
             elif not rate.is_of_connections:
-                tracking = ProxySection("", (), rate.acls)
-                rest = all_of([rest, self._condition(rate.tracking, tracking)])
-                change = adding("limits", RuleLimit(line.place, target.title, rate.options))
-            elif rest == ALWAYS and section is self.own and "limit" not in self.listener.options:
+                # The limit applies only to the requests that the `track-sc` line counts.
+                tracking_section = ProxySection("", (), rate.acls)
+                scope = all_of([scope, self._condition(rate.tracking, tracking_section)])
+                edit = adding("limits", RuleLimit(line.place, target.title, rate.options))
+            elif scope == ALWAYS and section is self.own and "limit" not in self.listener.options:
                 self.listener.options["limit"] = rate.options
                 continue
             else:
                 self._lose(target, "a listener can have only one limit of connections", case)
                 continue
-            for each in rest:
-                if all(criterion.option not in _NOT_IN_ROUTES for criterion in each):
-                    self.rules.modify((each,), change)
+
+            for scope_case in scope:
+                if all(criterion.option not in _NOT_IN_ROUTES for criterion in scope_case):
+                    self.rules.modify((scope_case,), edit)
                 else:
-                    self._note_if_inexpressible(each.union(over), target)
+                    self._note_if_inexpressible(scope_case.union(rate_tests), target)
 
     def _where(
         self,
         line: Line,
         section: ProxySection,
-        allowed: Sequence[Line],
+        allow_rules: Sequence[Line],
         client: ClientContext,
     ) -> Condition:
-        """Return the condition of a rule, without requests that earlier rules have allowed."""
-        admitting = replace(client, is_exact=True, bias=-1)
-        others = (self._may_hold(each, section, admitting) for each in allowed)
-        return all_of([self._may_hold(line, section, client), *others])
+        """Return the requests that may match `line`, and that no earlier `allow` exempts."""
+        allow_context = replace(client, is_exact=True, bias=ALLOWS)
+        not_allowed = (self._may_hold(rule, section, allow_context) for rule in allow_rules)
+        return all_of([self._may_hold(line, section, client), *not_allowed])
 
     # Backends --------------------------------------------------------------------------------
 
-    def _use_backend(self, line: Line, name: str, first: Condition) -> None:
-        """Add the rule for a backend, after the rules by which the backend itself answers."""
-        served = self.served.get(name)
-        options: Options = {} if served and served.has_answers else {"refuse": 503}
-        target = Target("" if options else name, options, title=line.text, place=line.place)
-        client = replace(self.client, bias=int(target.refuses))
-        condition = all_of([first, self._condition(line, self.own, client)])
-        if served is None:
+    def _use_backend(self, line: Line, name: str, precondition: Condition) -> None:
+        """Add the routes by which `line` sends requests to the backend `name`.
+
+        The backend's own denials and redirects come before them. All apply only to the requests
+        that match `precondition`.
+        """
+        backend = self.served.get(name)
+        refusal: Options = {} if backend and backend.has_answers else {"refuse": 503}
+        target = Target("" if refusal else name, refusal, title=line.text, place=line.place)
+        context = replace(self.client, bias=DENIES if target.refuses else NEUTRAL)
+        condition = all_of([precondition, self._condition(line, self.own, context)])
+        if backend is None:
             self.close(target, _NO_BACKEND, condition)
             return
-        possible = condition
-        changed, edited = self._changes(line, self.own)
-        if changed:
-            possible = all_of([first, self._may_hold(line, self.own, client)])
+
+        # `condition` selects the requests that get the pool. `may_arrive` are those that may have
+        # reached the backend in HAProxy, to which its denials have to apply.
+        may_arrive = condition
+        edited_tests, edited_requests = self._changes(line, self.own)
+        if edited_tests:
+            may_arrive = all_of([precondition, self._may_hold(line, self.own, context)])
             # Clients could choose the backend by a header that HAProxy has set or removed.
             if self._has_guards or any(access.turns_away("", case) for case in condition):
-                self.close(target, _AFTER_EDIT, all_of([condition, edited]))
-            elif "path" not in changed:
+                self.close(target, _AFTER_EDIT, all_of([condition, edited_requests]))
+            elif "path" not in edited_tests:  # A path rewrite gets a note of its own.
                 self.draft.notes.about(line, _AFTER_EDIT)
-        tests = [" ".join(each) for each in tests_in([line], self.own.acls)]
-        if self.is_http and not options and any(map(access.APPROXIMATED.match, tests)):
+
+        # If routes only approximate a test, widen it for this backend's denials, and narrow it for
+        # its pool, so that no request escapes the denials of a later backend.
+        tests = [" ".join(words) for words in tests_in([line], self.own.acls)]
+        if self.is_http and not refusal and any(map(access.APPROXIMATED.match, tests)):
             if "_sni" not in "".join(tests) and self._denied.get(name):
-                possible = all_of([first, self._may_hold(line, self.own, replace(client, bias=1))])
-            condition = self._admitted(line, target, first, condition)
-        if served is not self.own:
-            self._add_answers(served, possible)
-        paths = [*self._other_paths(served, condition)] if self.is_http else []
-        self._add(target, possible if options else condition, paths)
+                deny_context = replace(context, bias=DENIES)
+                may_arrive = all_of([precondition, self._may_hold(line, self.own, deny_context)])
+            condition = self._admitted(line, target, precondition, condition)
+
+        if backend is not self.own:  # The rules of a `listen` section have been added already.
+            self._add_answers(backend, may_arrive)
+        path_edits = [*self._other_paths(backend, condition)] if self.is_http else []
+        self._add(target, may_arrive if refusal else condition, path_edits)
 
     def _denied_by(self, section: ProxySection) -> Condition:
         """Return the requests that a backend may refuse, other than for their rate."""
-        rules = (each for each in section.rules if each.place not in self._own_places)
+        # Rules that the frontend inherits from the same `defaults` have already run there.
+        rules = (rule for rule in section.rules if rule.place not in self._own_places)
         return tuple(
             case
             for line in rules
             if line.words[0] not in _CHOICES and access.may_refuse(line)
             for case in self._condition(line, section)
-            if not any(each.holds and each.name[:4] == "load" for each in case)
+            # Overload rules, single pages and plain redirects are not access control.
+            if not any(criterion.holds and criterion.name[:4] == "load" for criterion in case)
             and not access.is_page(line, case)
             and ("redirect" not in line.words or access.turns_away(line.text, case))
         )
 
-    def _admitted(self, line: Line, target: Target, first: Condition, near: Condition) -> Condition:
-        """Narrow `near`, the approximate condition of a choice, if a later backend may deny."""
-        choices = [each for each in self.own.rules if each.words[0] in _CHOICES]
-        choices.sort(key=lambda each: each.words[0] == "default_backend")
-        routed = tuple(case for case in near if all(map(_is_in_routes, case)))
-        denied = any_of(
-            all_of([routed, self._condition(later, self.own), where])
-            for later in takewhile(lambda each: each.place != line.place, reversed(choices))
+    def _admitted(
+        self, line: Line, target: Target, precondition: Condition, approximate: Condition
+    ) -> Condition:
+        """Return a safe condition for a `use_backend` line whose test routes only approximate.
+
+        The condition `approximate` may match requests that HAProxy sent to a later backend, and
+        denied there. If so, return a strict condition instead; if routes cannot express one, fail
+        closed for those requests.
+        """
+        switching_rules = [rule for rule in self.own.rules if rule.words[0] in _CHOICES]
+        # `default_backend` applies last, wherever it is written.
+        switching_rules.sort(key=lambda rule: rule.words[0] == "default_backend")
+        routable = tuple(case for case in approximate if all(map(_is_in_routes, case)))
+        denied_later = any_of(
+            all_of([routable, self._condition(later, self.own), denied])
+            for later in takewhile(lambda rule: rule.place != line.place, reversed(switching_rules))
+            # A computed name may be that of any backend.
             for name in (self.served if "%" in later.value else [later.value])
-            if name != target.section and (where := self._denied.get(name))
+            if name != target.section and (denied := self._denied.get(name))
         )
-        if not denied:
-            return near
-        exact = all_of([first, self._condition(line, self.own, replace(self.client, bias=-1))])
-        if all(_is_in_routes(each) for case in exact for each in case):
-            return exact
-        self.close(target, _APPROXIMATED, denied)
-        return near
+        if not denied_later:
+            return approximate
+
+        strict = all_of(
+            [precondition, self._condition(line, self.own, replace(self.client, bias=ALLOWS))]
+        )
+        if all(_is_in_routes(criterion) for case in strict for criterion in case):
+            return strict
+        self.close(target, _APPROXIMATED, denied_later)
+        return approximate
 
     def _use_map(self, line: Line) -> None:
-        """Add a rule for each backend in a map, with all patterns that lead to it.
+        """Convert a `use_backend` with a computed name, which is possible only for a map look-up.
 
-        If the map has no value for a request, or the value is no backend, the request goes to the
+        Each backend in the map gets a rule with all patterns that lead to it. If the map has no
+        value for a request, or the value is not a backend, the request goes to the
         `default_backend`, and never to later rules.
         """
-        look_up = map_lookup(line.words[1])
-        instead = (
+        lookup = map_lookup(line.words[1])
+        advice = (
             "meshlb cannot compute the name of a pool: write a route for each host and path; "
             "left out"
         )
         try:
-            entries = values_in(look_up, self.client.directory) if look_up else []
+            entries = values_in(lookup, self.client.directory) if lookup else []
         except UnreadableError as error:
-            look_up = None
-            instead = f"{error}; put the file there, and import again"
-        first = self._condition(line, self.own)
+            lookup = None
+            advice = f"{error}; put the file there, and import again"
+
+        precondition = self._condition(line, self.own)
         target = Target("", {"refuse": 503}, title=line.text, place=line.place)
-        fallback = last_line(self.own.lines, "default_backend")
-        if look_up is None:
+        default_line = last_line(self.own.lines, "default_backend")
+        if lookup is None:
+            # The choice may be access control if a backend can refuse, or if it is by address.
             if self._has_guards or "%[src" in line.value:
-                self.close(target, instead, first)
+                self.close(target, advice, precondition)
             else:
-                self.draft.notes.loses_route(line, instead)
+                self.draft.notes.loses_route(line, advice)
             return
-        method = look_up["method"] or "str"
-        if method == "str":
+
+        method = lookup["method"] or "str"
+        if method == "str":  # Exact keys cannot overlap, so they may be grouped by backend.
             entries.sort(key=lambda entry: entry[1])
-        default = fallback.value if fallback else self.own.name * self.own.has_answers
-        sample = re.sub(r"(?i)(hdr\((?!host\))[\w-]+)\)", r"\1,-1)", look_up["sample"])
+        own_backend = self.own.name if self.own.has_answers else ""
+        default = default_line.value if default_line else own_backend
+        # A look-up uses the last value of a header, but an ACL tests all, so add the index -1.
+        sample = re.sub(r"(?i)(hdr\((?!host\))[\w-]+)\)", r"\1,-1)", lookup["sample"])
         for name, group in groupby(entries, lambda entry: entry[1]):
             keys = [key for key, _ in group]
             test = ("{", sample, "-m", method, "--", *keys, "}")
@@ -653,32 +803,37 @@ class ListenerRoutes:
             if name not in self.served:
                 self.draft.notes.loses_route(rule, _NO_BACKEND)
             if name in self.served or self._has_guards:
-                self._use_backend(rule, name if name in self.served else default, first)
-        if name := look_up["default"] if look_up["default"] in self.served else default:
+                self._use_backend(rule, name if name in self.served else default, precondition)
+
+        # The remaining requests go to the map's default, or else to the frontend's.
+        name = lookup["default"] if lookup["default"] in self.served else default
+        if name:
             self._use_backend(line, name, ALWAYS)
         elif line is not last_line(self.own.lines, "use_backend"):
-            self._add(target, first)
+            # Without a default they get 503, and must skip the later rules.
+            self._add(target, precondition)
 
     def _pool_options(self, target: Target) -> Options:
         """Return the options of a route to servers, including the changes to its requests."""
-        served = self.served[target.section]
-        options: Options = {"pool": served.pool}
-        for path in target.path:
-            options |= path
+        backend = self.served[target.section]
+        options: Options = {"pool": backend.pool}
+        for rewrite_options in target.path:
+            options |= rewrite_options
         for limit in target.limits:
-            if instead := add_limit(options, limit.options):
-                self.draft.notes.add(limit.place, limit.title, instead)
-        # Both sections may have these from the same `defaults`.
-        lines = [line for line in served.lines if line.place not in self._own_places]
-        own: Options = {}
+            if advice := add_limit(options, limit.options):
+                self.draft.notes.add(limit.place, limit.title, advice)
+        # Skip the lines that the frontend inherits from the same `defaults`; they have been
+        # converted for the listener.
+        lines = [line for line in backend.lines if line.place not in self._own_places]
+        backend_options: Options = {}
         for line in lines:
-            self._edit_headers(line, own, served)
-        header_fields.merge(options, own.get("headers", {}))
+            self._edit_headers(line, backend_options, backend)
+        header_fields.merge(options, backend_options.get("headers", {}))
         for edit in target.fields:
             header_fields.edit(options, *edit)
         if take(self.known.used, lines, "compression", "algo"):
             options["compress"] = True
-        if self._buffers_requests(served) or self._buffers_all:
+        if self._buffers_requests(backend) or self._buffers_all:
             options["buffer_requests"] = True
         if pages := error_pages_of(lines):
             options["error_pages"] = pages
@@ -694,137 +849,183 @@ class ListenerRoutes:
     # Paths -----------------------------------------------------------------------------------
 
     def _early_rewrites(self) -> Sequence[Line]:
-        """Return the lines of a frontend that change paths, if no other line tests a path."""
-        changing = [line for line in self.own.lines if rewrite_of(line) is not None]
-        others = [line for line in self.own.lines if line not in changing]
-        looks = any(
+        """Return the frontend's path rewrites, if they can be postponed until a backend is chosen.
+
+        They cannot if another line tests the path or redirects, because that line could see the
+        rewritten path. The result is empty then, and also for a `listen`, whose rewrites are
+        converted as those of a backend.
+        """
+        rewrites = [line for line in self.own.lines if rewrite_of(line) is not None]
+        other_lines = [line for line in self.own.lines if line not in rewrites]
+        is_path_read = any(
             self._looks_at_path(line, self.own)
             or ("redirect" in line.words[:2] and self._condition(line, self.own))
-            for line in others
+            for line in other_lines
         )
-        return () if looks or self.own.pool else changing
+        return () if is_path_read or self.own.pool else rewrites
 
     def _lose_rewrite(
-        self, line: Line, section: ProxySection, first: Condition, instead: str
+        self, line: Line, section: ProxySection, precondition: Condition, advice: str
     ) -> None:
-        """Note a rewrite that is left out; it may have led some clients to an error page."""
+        """Add a note on a rewrite that is left out.
+
+        Where it depends on who the client is, fail closed: it may have led those clients to an
+        error page.
+        """
         self.known.used.mark(line, at=section.lines)
         for case in self._condition(line, section):
             if access.turns_away("", case):
                 self.close(
-                    Target(title=line.text, place=line.place), instead, all_of([first, (case,)])
+                    Target(title=line.text, place=line.place),
+                    advice,
+                    all_of([precondition, (case,)]),
                 )
             else:
-                self.draft.notes.about(line, instead)
+                self.draft.notes.about(line, advice)
 
     def _other_paths(
-        self, served: ProxySection, first: Condition
+        self, backend: ProxySection, precondition: Condition
     ) -> Iterator[tuple[Case, TargetEdit]]:
-        """Yield (case, edit) for each path rewrite on the way to the servers of `served`."""
-        changing = [(line, served) for line in served.lines if rewrite_of(line) is not None]
-        is_later = False
-        for line, section in (*((line, self.own) for line in self.rewrites), *changing):
-            own = Target(served.name, title=line.text, place=line.place)
+        """Yield (case, edit of the target) for each path rewrite on the way to `backend`.
+
+        These are the frontend's postponed rewrites, followed by the backend's own.
+        """
+        backend_rewrites = [
+            (line, backend) for line in backend.lines if rewrite_of(line) is not None
+        ]
+        follows_rewrite = False
+        for line, section in (*((line, self.own) for line in self.rewrites), *backend_rewrites):
+            target = Target(backend.name, title=line.text, place=line.place)
             self.known.used.mark(line, at=section.lines)
-            ways = _path_changes(line)
-            if ways and is_later:
+            conversions = _path_changes(line)
+            if conversions and follows_rewrite:
                 self.draft.notes.about(line, "does not apply to paths that an earlier line changed")
-            is_later = True
-            for there, options in ways:
-                if options.get("strip_prefix") != "":
-                    where = self._expressible(all_of([there, self._condition(line, section)]), own)
-                    yield from ((case, adding("path", options)) for case in where)
-            if not ways:
-                self._lose_rewrite(line, section, first, _KEPT_PATH)
+            follows_rewrite = True
+            for rewritten_paths, options in conversions:
+                if options.get("strip_prefix") != "":  # An empty prefix would change nothing.
+                    condition = all_of([rewritten_paths, self._condition(line, section)])
+                    cases = self._expressible(condition, target)
+                    yield from ((case, adding("path", options)) for case in cases)
+            if not conversions:
+                self._lose_rewrite(line, section, precondition, _KEPT_PATH)
 
     # Header fields ---------------------------------------------------------------------------
 
     def _edit_headers(self, line: Line, options: Options, section: ProxySection) -> None:
-        """Set or remove a header field in the `headers` of the listener or of a route.
+        """Convert a line that sets or removes a header field; do nothing for any other line.
 
-        If a line of the listener has a condition, the routes that match it get the field.
+        The edit goes into the `headers` of `options`, which belong to the listener or to a route.
+        If a line of the frontend has a condition, the routes that match it get the edit instead.
         """
         edit = edit_of(line, self.client)
         if edit is None:
             return
+        # A rule is marked for this section alone, any other line for all sections that inherit it.
         self.known.used.mark(line, at=section.lines if access.rule_set_of(line) else None)
         if not edit or not (condition := self._condition(line, section)):
-            return
+            return  # meshlb needs no such edit, or the condition never holds.
+
         action, name, value = edit
-        is_text = re.search(r"%[\[{\w]", value) is None
-        statuses = statuses_in(condition) if is_text else ""
+        # `edit_of` leaves in the expressions, such as `%[…]`, for which meshlb has no placeholder.
+        is_plain_text = re.search(r"%[\[{\w]", value) is None
+        statuses = statuses_in(condition) if is_plain_text else ""
         if statuses and header_fields.edit_on_status(options, statuses, action, name, value):
             return
+
         unknown = [
-            each for case in condition for each in in_order(case) if each.option in _NOT_IN_ROUTES
+            criterion
+            for case in condition
+            for criterion in in_order(case)
+            if criterion.option in _NOT_IN_ROUTES
         ]
         if condition == ALWAYS:
-            if is_text and header_fields.edit(options, action, name, value):
+            if is_plain_text and header_fields.edit(options, action, name, value):
                 return
-            instead = header_fields.LEFT_OUT
+            advice = header_fields.LEFT_OUT
             if action in ("add_request", "set_request"):
-                instead = header_fields.withhold(options, name, value)
+                # HAProxy overwrote the client's value, so applications may trust this header.
+                advice = header_fields.withhold(options, name, value)
             elif not value:
-                instead = header_fields.why_not(action, name)
+                advice = header_fields.why_not(action, name)
         elif (
-            is_text
+            is_plain_text
             and section is self.own
             and line.words[0] == "http-request"
             and not unknown
             and len(condition) <= TOLD_CASES_MAX
-            and header_fields.edit({}, action, name, value)
+            and header_fields.edit({}, action, name, value)  # A dry run: is the edit valid?
         ):
             self.rules.modify(condition, adding("fields", edit))
             return
         else:
-            advice = [each.value for each in unknown if each.option == "unknown"]
-            instead = [*advice, "set the header in `headers` of the routes that need it"][0]
-        self.draft.notes.about(line, instead, exposes=instead == header_fields.FORGED)
+            hints = [criterion.value for criterion in unknown if criterion.option == "unknown"]
+            advice = [*hints, "set the header in `headers` of the routes that need it"][0]
+        self.draft.notes.about(line, advice, exposes=advice == header_fields.FORGED)
 
 
 def _path_changes(line: Line) -> list[tuple[Condition, Options]]:
-    """Return the options by which routes change paths as `line` does; empty if they cannot."""
+    """Return the route options that rewrite paths as `line` does; empty if routes cannot.
+
+    Each item is a pair: the condition for the paths that are rewritten, and the options.
+    """
     if unset_in_action(line):
         return []
-    pattern, new = rewrite_of(line) or ("", "")
-    if stripped := stripping(pattern, new):
-        return [(where, {"strip_prefix": each, "map_locations": False}) for where, each in stripped]
-    # The other actions also read the query, which makes no difference behind a prefix.
-    is_of_path = line.words[1:2] == ("replace-path",) or prefixes(pattern)
+    pattern, replacement = rewrite_of(line) or ("", "")
+    if stripped := stripping(pattern, replacement):
+        return [
+            (paths, {"strip_prefix": prefix, "map_locations": False}) for paths, prefix in stripped
+        ]
+
+    # Actions other than `replace-path` match the query too. That makes no difference if the pattern
+    # only tests a prefix.
+    depends_only_on_path = line.words[1:2] == ("replace-path",) or prefixes(pattern)
     expression = path_expression(pattern, ignores_case=line.words[0] == "reqirep")
-    if expression is None or not is_of_path or re.search(r"[$?]|%[\[{a-z]|\\(?![1-9])", new):
+    # The replacement may contain only plain text without `$` and `?`, and the groups `\1` to `\9`.
+    if (
+        expression is None
+        or not depends_only_on_path
+        or re.search(r"[$?]|%[\[{a-z]|\\(?![1-9])", replacement)
+    ):
         return []
-    options = expression.rewrite_to(re.sub(r"\\([1-9])", r"$\1", new))
+    options = expression.rewrite_to(re.sub(r"\\([1-9])", r"$\1", replacement))
     return [] if options is None else [(expression.where, options)]
 
 
 def _comment_of(line: Line, acls: Acls) -> str:
     """Return the comment above a line, or above the first ACL that it names."""
-    named = (acl for word in line.words for acl in acls.get(word.lstrip("!"), ()))
-    return next((each.comment for each in (line, *named) if each.comment), "")
+    acl_lines = (acl for word in line.words for acl in acls.get(word.lstrip("!"), ()))
+    return next((source.comment for source in (line, *acl_lines) if source.comment), "")
 
 
 def _sets_address(line: Line) -> bool:
     """Return whether later rules may see another client address than routes do."""
     action = access.action_of(line)
+    # Without a condition, `expect-proxy` has four words, and becomes the listener's
+    # `proxy_protocol`, so routes see the same address.
     return action in ("set-src", "expect-netscaler-cip") or (
         action == "expect-proxy" and len(line.words) > 4
     )
 
 
 def _is_route(target: Target) -> bool:
-    """Return whether a rule chooses a backend or answers, rather than restricts or edits."""
+    """Return whether a rule chooses a backend or responds, rather than restricts or edits.
+
+    The note on such a rule, if it is left out, gets the label `ROUTE LOST`.
+    """
     if target.title.startswith(_CHOICES):
         return True
-    is_answer = not target.section and target.title.startswith(("http-request", "redirect"))
-    return is_answer and not (target.is_closed or target.is_for_tls)
+    is_direct_response = not target.section and target.title.startswith(
+        ("http-request", "redirect")
+    )
+    return is_direct_response and not (target.is_closed or target.is_for_tls)
 
 
 def _has_path(case: Case) -> bool:
-    return any(each.option in ("path", "path_regex") for each in case)
+    return any(criterion.option in ("path", "path_regex") for criterion in case)
 
 
 def _is_in_routes(criterion: Criterion) -> bool:
+    """Return whether a route can test this criterion."""
     if criterion.option == "path":
         return fits("listener.*.routes.*.path", criterion.value)
     return criterion.option not in _NOT_IN_ROUTES

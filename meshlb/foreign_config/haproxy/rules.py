@@ -1,8 +1,8 @@
-"""The `Target` of an HAProxy rule (a backend or a direct response), and the edits made to it.
+"""Describes where an HAProxy rule sends a request (`Target`), and how earlier rules modify that.
 
-Some rules let a request continue: after `http-request auth unless { http_auth(staff) }`, members of
-`staff` reach the next rule. A request takes only one route in meshlb, so such a login,
-limit or path change is added to the targets of later rules.
+Some rules let a request continue: after `http-request auth unless { http_auth(staff)
+}`, members of `staff` reach the next rule. A request takes only one route in meshlb, so such a
+login, rate limit or path rewrite is added to the targets of later rules, by a `TargetEdit`.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,7 +20,13 @@ NO_USERS: Final = Users()
 
 @dataclass(frozen=True, slots=True)
 class RuleLogin:
-    """The users who may use a route; None if everybody may, except those who are `barred`."""
+    """The HTTP Basic login that a route requires.
+
+    Attributes:
+        users: the users who are admitted; None if no login is required.
+        barred: the users whom a rule refuses by name, even while no login is required.
+        realm: the realm in the request for a password.
+    """
 
     users: Users | None = None
     barred: Users = NO_USERS
@@ -31,20 +37,23 @@ class RuleLogin:
 
         Each criterion says that a client is, or is not, logged in as one of a set of users.
         """
-        named = NO_USERS.union(*(each.value for each in criteria))
+        named_users = NO_USERS.union(*(criterion.value for criterion in criteria))
 
         def is_refused(user: User) -> bool:
-            return all((user in each.value) == each.holds for each in criteria)
+            return all((user in criterion.value) == criterion.holds for criterion in criteria)
 
-        refused = frozenset(filter(is_refused, named))
-        # Such a rule lets clients through that have not logged in.
-        if any(each.holds for each in criteria):
-            left = None if self.users is None else self.users - refused
-            return replace(self, users=left, barred=self.barred | refused)
-        known = named - refused - self.barred
+        refused = frozenset(filter(is_refused, named_users))
+        # A rule such as `deny if { http_auth(guests) }` refuses only clients that have logged in,
+        # so it does not make a login necessary.
+        if any(criterion.holds for criterion in criteria):
+            remaining = None if self.users is None else self.users - refused
+            return replace(self, users=remaining, barred=self.barred | refused)
+
+        # The rule refuses everybody who is not logged in as one of the users that it names.
+        admitted = named_users - refused - self.barred
         if self.users is not None:
-            return replace(self, users=self.users & known)
-        return replace(self, users=known, realm=realm)
+            return replace(self, users=self.users & admitted)
+        return replace(self, users=admitted, realm=realm)
 
 
 EVERYBODY: Final = RuleLogin()
@@ -52,7 +61,7 @@ EVERYBODY: Final = RuleLogin()
 
 @dataclass(frozen=True, slots=True)
 class RuleLimit:
-    """A rate limit, and the line that enforces it."""
+    """A rate limit (`options`), with the position and the text of the line that enforces it."""
 
     place: SourceLine
     title: str
@@ -61,18 +70,18 @@ class RuleLimit:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where a rule leads: to a section with servers, or to an answer of the node itself.
+    """Where a rule sends a request: to a backend section, or to a response by meshlb itself.
 
     Attributes:
-        section: the name of that section; empty if `options` say what the node answers.
-        options: the options of a route that redirects, refuses or answers.
-        path: options that change the path on the way to the servers; the first ones are in force.
-        fields: header fields for the servers: an action of `headers`, a name and a value.
+        section: the name of the `backend` or `listen`; empty if meshlb itself responds.
+        options: in that case, the options of a route that redirects, refuses or answers.
+        path: the options that rewrite the path on the way to the servers; the first rewrite wins.
+        fields: the edits of request headers, each an action of `headers`, a name and a value.
         limits: the rate limits.
         login: the users who are admitted.
-        is_for_tls: whether clients without TLS are redirected to TLS.
-        title: the line that leads there, or that asks for the `login`.
-        place: the position of that line.
+        is_for_tls: whether the rule redirects clients without TLS to HTTPS.
+        title: the text of the rule, or of the rule that requires the `login`; notes quote it.
+        place: the position of that rule in HAProxy's file.
     """
 
     section: str = ""
@@ -99,34 +108,39 @@ class Target:
 TargetEdit = Callable[[Target], Target]
 
 
-def adding(part: str, value: Any) -> TargetEdit:
-    """Return a change that adds to the `path`, `fields` or `limits` of targets with servers."""
+def adding(attribute: str, value: Any) -> TargetEdit:
+    """Return an edit that appends `value` to the `path`, `fields` or `limits` of a target.
 
-    def change(target: Target) -> Target:
-        known = getattr(target, part)
-        is_done = value in known or (part == "path" and known)
-        if is_done or not target.section:
-            return target
-        more: dict[str, Any] = {part: (*known, value)}
-        return replace(target, **more)
-
-    return change
-
-
-def narrowed(closed_by: Target, criteria: Sequence[Criterion], realm: str) -> TargetEdit:
-    """Return an edit that restricts a target to the users whom a login rule does not refuse.
-
-    If no user is left, the edit returns `closed_by`, the refusal of that rule.
+    `attribute` names that attribute. The edit leaves targets without a backend as they are.
     """
 
-    def change(target: Target) -> Target:
+    def edit(target: Target) -> Target:
+        existing = getattr(target, attribute)
+        # A route can rewrite the path only once.
+        is_done = value in existing or (attribute == "path" and existing)
+        if is_done or not target.section:
+            return target
+        changes: dict[str, Any] = {attribute: (*existing, value)}
+        return replace(target, **changes)
+
+    return edit
+
+
+def narrowed(refusal: Target, criteria: Sequence[Criterion], realm: str) -> TargetEdit:
+    """Return an edit that restricts a target to the users whom a login rule does not refuse.
+
+    If no user is left, the edit returns `refusal`, the refusal of that rule.
+    """
+
+    def edit(target: Target) -> Target:
         login = target.login.without(criteria, realm)
         if target.refuses or login == target.login:
             return target
-        if login.users is None:
+        if login.users is None:  # Some users are barred, but no login is required yet.
             return replace(target, login=login)
         if not login.users:
-            return closed_by
-        return replace(target, login=login, title=closed_by.title, place=closed_by.place)
+            return refusal
+        # Notes about the login should point to the rule that requires it.
+        return replace(target, login=login, title=refusal.title, place=refusal.place)
 
-    return change
+    return edit

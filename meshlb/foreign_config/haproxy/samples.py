@@ -1,7 +1,12 @@
-"""Finds where the value of a sample, such as `var(txn.room),lower`, comes from in a request.
+"""Traces a sample expression, such as `var(txn.room),lower`, back to a part of the request.
 
-After `http-request set-var(txn.room) urlp(room)`, that sample is the query parameter `room`,
-ignoring case. A sticky rule can read this directly; see `session_keys`.
+HAProxy can stick on or hash a computed value, but a sticky rule of meshlb reads the request
+directly. After `http-request set-var(txn.room) urlp(room)`, the sample above is the query parameter
+`room`, ignoring case. `pools` uses this for `stick` and `balance` lines.
+
+A result (`Keys`, see `session_keys`) lists the parts of the request that the value may come from,
+in the order in which they are tried. Converters that cut out a piece become a regular expression.
+Where a sticky rule would behave differently, the key carries a note for the user.
 """
 
 import re
@@ -28,23 +33,32 @@ from meshlb.foreign_config.session_keys import (
 )
 
 Stored = Mapping[str, Keys]
-"""Where the values that earlier rules have set come from in the request.
+"""For each value that earlier rules have set, the parts of the request that it comes from.
 
-The keys are `path`, `query`, `hdr NAME` and `var NAME`; `script` marks that a Lua action has run.
+The mapping's keys are `path`, `query`, `hdr NAME` and `var NAME`. The key `script` only marks that
+a Lua action has run.
 """
 
 _QUOTED: Final = r"""\"[^"]*"|'[^']*'"""
 _CALL: Final = re.compile(rf"([^,(]+)(?:\(((?:{_QUOTED}|(?!{_QUOTED})[^)])*)\))?")
+"""Matches one fetch or converter, such as `field(2,/)`, and captures its name and arguments."""
 _ARGUMENT: Final = re.compile(rf"({_QUOTED}|(?:\\.|(?!\\.)[^,])*),")
 _IN_FORMAT: Final = re.compile(
     rf"%(?:\{{[^}}]*\}})?(?:\[((?:{_QUOTED}|(?!{_QUOTED})[^\]])*)\]|(\w+))"
 )
+"""Matches `%[SAMPLE]` or an alias such as `%ci` in a log-format string."""
 _ALIASES: Final = {"ci": "src", "HP": "path", "HPO": "path", "HQ": "query", "HU": "url"}
+"""The sample fetch for each alias of a log format."""
 _KEEPS_KEYS_APART: Final = re.compile(
     r"base64|crc32|digest|djb2|hex$|hmac|sdbm|sha\d|ub64enc|url_enc|wt6|xxh"
 )
+"""Matches the hashes and encodings. They change a key's text, but not which clients share it."""
 _LAST_GROUP: Final = re.compile(r"(.*)\((?:\.\*|\[\^((?:\\.|[^]\\])+)\]\+)\)")
+"""Splits a key's regular expression that ends with `(.*)` or `([^…]+)` into what precedes that
+group, and the characters that the group excludes.
+"""
 _may_fail = re.compile(r"(?:req[._])?(?:cook|f?hdr|urlp|url_param)").match
+"""Matches the fetches that find nothing in some requests."""
 _ADDRESS: Final = ForeignKey("source-ip")
 _FORWARDED: Final = (
     "list the proxies in front in `trusted_proxies`: meshlb then uses the addresses of their "
@@ -55,90 +69,119 @@ _CHANGED: Final = NOT_STICKY + "rules read the request as the client sent it, be
 
 
 def stored_by(lines: Sequence[Line], before: Stored) -> Stored:
-    """Return the variables, headers and path as the rules in `lines` leave them."""
-    stored = dict(before)
+    """Return the variables, headers and path as the rules in `lines` leave them.
+
+    `before` has what was set before the request reached these rules.
+    """
+    assigned = dict(before)
     acls = acls_of(lines)
     for line in lines:
         if line.words[0] not in ("http-request", "tcp-request"):
             continue
+        # Split the rule into its action and its condition, to which the named ACLs are appended.
         words = line.words[1 if line.words[0] == "http-request" else 2 :]
         end = next((at for at, word in enumerate(words) if word in ("if", "unless")), len(words))
-        named = [acl.text for word in words[end:] for acl in acls.get(word.lstrip("!"), ())]
-        test = " ".join((*words[end:], *named))
-        for place, new in _assigned(words[:end], stored).items():
-            if not test and "ifnot" not in words[0]:
-                stored[place] = new
+        acl_texts = [acl.text for word in words[end:] for acl in acls.get(word.lstrip("!"), ())]
+        condition = " ".join((*words[end:], *acl_texts))
+
+        for location, new_keys in _assigned(words[:end], assigned).items():
+            # `set-var(txn.a,ifnotset)` has a condition of its own.
+            if not condition and "ifnot" not in words[0]:
+                assigned[location] = new_keys
                 continue
-            if_found = bool(test) and ("!" in test) == test.startswith("unless")
-            is_plain = not test or "-m found" in test or place not in stored
-            stored[place] = overridden(
-                _at(place, stored), new, if_found=if_found if is_plain else None
+            # The old value may survive. Which value to try first is taken from the condition if
+            # that tests whether a value is present, or if no rule has set the old one.
+            sets_if_found = bool(condition) and ("!" in condition) == condition.startswith("unless")
+            is_order_known = not condition or "-m found" in condition or location not in assigned
+            assigned[location] = overridden(
+                _at(location, assigned),
+                new_keys,
+                if_found=sets_if_found if is_order_known else None,
             )
     for line in lines:
         if line.words[:2] == ("option", "forwardfor"):
-            place = f"hdr {after(line.words, 'header').lower() or 'x-forwarded-for'}"
-            stored[place] = either([*_at(place, stored), _ADDRESS])
-    return stored
+            location = f"hdr {after(line.words, 'header').lower() or 'x-forwarded-for'}"
+            assigned[location] = either([*_at(location, assigned), _ADDRESS])
+    return assigned
 
 
-def _at(place: str, stored: Stored) -> Keys:
-    kind, _, name = place.partition(" ")
-    sent = {"path": [PATH], "hdr": [ForeignKey("header", name)]}.get(kind, [])
-    return stored.get(place if kind == "var" else place.lower(), sent)
+def _at(location: str, assigned: Stored) -> Keys:
+    """Return the current keys of a `location`, such as `hdr NAME` or `var NAME`.
+
+    If no rule has set it, a header and the path are as the client sent them, and a variable is
+    empty.
+    """
+    kind, _, name = location.partition(" ")
+    from_client = {"path": [PATH], "hdr": [ForeignKey("header", name)]}.get(kind, [])
+    # The names of variables are case-sensitive, and those of headers are not.
+    return assigned.get(location if kind == "var" else location.lower(), from_client)
 
 
-def _assigned(words: Sequence[str], stored: Stored) -> Stored:
+def _assigned(words: Sequence[str], assigned: Stored) -> Stored:
+    """Return what the action in `words` sets, with the keys of each new value."""
     match words:
         case ("set-header" | "add-header", name, text):
-            return {f"hdr {name.lower()}": _of_format(text, stored)}
-        case ("replace-header" | "replace-value", name, pattern, new):
-            return {f"hdr {name.lower()}": _replaced(_at(f"hdr {name}", stored), pattern, new)}
+            return {f"hdr {name.lower()}": _of_format(text, assigned)}
+        case ("replace-header" | "replace-value", name, pattern, replacement):
+            return {
+                f"hdr {name.lower()}": _replaced(_at(f"hdr {name}", assigned), pattern, replacement)
+            }
         case ("set-path", text):
-            return {"path": _of_format(text, stored)}
-        case ("replace-path", pattern, new):
-            return {"path": _replaced(_at("path", stored), pattern, new)}
+            return {"path": _of_format(text, assigned)}
+        case ("replace-path", pattern, replacement):
+            return {"path": _replaced(_at("path", assigned), pattern, replacement)}
         case (action, *_) if action.startswith("lua."):
-            return {"script": [UNKNOWN]}
+            return {"script": [UNKNOWN]}  # A script may set any header.
         case ("set-query", *_):
             return {"query": [UNKNOWN]}
         case ("set-uri" | "set-pathq" | "replace-uri" | "replace-pathq", *_):
             return {"path": [PATH.noting(_CHANGED)], "query": [UNKNOWN]}
-        case (action, text) if found := re.match(r"set-var(-fmt)?\(([^,)]+)", action):
-            place = f"var {found[2]}"
-            keys = (_of_format if found[1] else keys_of)(text, stored)
+        case (action, text) if set_var := re.match(r"set-var(-fmt)?\(([^,)]+)", action):
+            location = f"var {set_var[2]}"
+            keys = _of_format(text, assigned) if set_var[1] else keys_of(text, assigned)
             # A fetch that finds nothing leaves the variable as it is.
-            return {place: either([*keys, *_at(place, stored)]) if _may_fail(text) else keys}
+            return {
+                location: either([*keys, *_at(location, assigned)]) if _may_fail(text) else keys
+            }
     return {}
 
 
-def _of_format(text: str, stored: Stored) -> Keys:
+def _of_format(text: str, assigned: Stored) -> Keys:
+    """Return the keys for a log-format string, such as `room-%[urlp(room)]`."""
     samples = (sample or _ALIASES.get(alias, "") for sample, alias in _IN_FORMAT.findall(text))
-    parts = [keys_of(each, stored) for each in samples]
+    parts = [keys_of(expression, assigned) for expression in samples]
     return joined(parts, has_text=bool(_IN_FORMAT.sub("", text)))
 
 
 def _replaced(keys: Keys, pattern: str, new: str) -> Keys:
-    """Return the keys after a value that matches `pattern` is replaced; others stay as they are."""
+    r"""Return the keys after a value that matches `pattern` is replaced by `new`.
+
+    That can be traced only if `new` uses one group, such as `\1`, and no expression. A value that
+    does not match stays as it is, so the old keys follow the new ones.
+    """
     groups = re.findall(r"\\(\d)", new)
     if len(groups) != 1 or "%" in new:
         return [key.noting(WHOLE_VALUE) for key in keys]
-    found = joined([[key.captured(pattern, groups[0]) for key in keys]], has_text=len(new) > 2)
-    return either([*found, *keys])
+    has_text = len(new) > 2  # It has more than the two characters of the group's reference.
+    captured = joined([[key.captured(pattern, groups[0]) for key in keys]], has_text=has_text)
+    return either([*captured, *keys])
 
 
-def keys_of(sample: str, stored: Stored) -> Keys:
-    """Return the keys for a fetch with its converters."""
+def keys_of(sample: str, assigned: Stored) -> Keys:
+    """Return the parts of a request that a sample, a fetch with its converters, comes from."""
+    # Each call is a tuple: `field(2,/)` becomes ("field", "2", "/").
     fetch, *converters = [
-        (name, *(each.strip("\"'") for each in _ARGUMENT.findall(f"{given},") if given))
-        for name, given in _CALL.findall(sample)
+        (name, *(word.strip("\"'") for word in _ARGUMENT.findall(f"{arguments},") if arguments))
+        for name, arguments in _CALL.findall(sample)
     ] or [("",)]
-    keys = _fetched((re.sub(r"^req[._]", "", fetch[0]), *fetch[1:]), stored)
+    keys = _fetched((re.sub(r"^req[._]", "", fetch[0]), *fetch[1:]), assigned)
     for converter in converters:
-        keys = either(each for key in keys for each in _converted(key, converter))
+        keys = either(converted for key in keys for converted in _converted(key, converter))
     return keys
 
 
-def _fetched(call: Sequence[str], stored: Stored) -> Keys:
+def _fetched(call: Sequence[str], assigned: Stored) -> Keys:
+    """Return the keys for a fetch; `call` is its name, followed by its arguments."""
     match call:
         case ("src",):
             return [_ADDRESS]
@@ -149,18 +192,19 @@ def _fetched(call: Sequence[str], stored: Stored) -> Keys:
         case ("cook" | "cookie", name, *_):
             return [ForeignKey("app-cookie", name)]
         case ("hdr" | "fhdr", name, *_):
-            may_be_made = "script" in stored and name.lower() != "host"
-            keys = _at(f"hdr {name}", stored)
-            return [key.noting(_SCRIPT) if may_be_made else key for key in keys]
+            may_come_from_script = "script" in assigned and name.lower() != "host"
+            keys = _at(f"hdr {name}", assigned)
+            return [key.noting(_SCRIPT) if may_come_from_script else key for key in keys]
         case ("urlp" | "url_param" | "urlp_val", name, *rest):
+            # With the delimiter `;`, this is a path parameter, as in `/a;jsessionid=1`.
             key = ForeignKey("path" if rest[:1] == [";"] else "query", name)
-            return [key.noting(_CHANGED) if "query" in stored else key]
+            return [key.noting(_CHANGED) if "query" in assigned else key]
         case ("var", name, *_):
-            return stored.get(f"var {name}", [UNKNOWN])
+            return assigned.get(f"var {name}", [UNKNOWN])
         case ("path",):
-            return _at("path", stored)
+            return _at("path", assigned)
         case ("base" | "base32",):
-            return joined([[HOST], _at("path", stored)])
+            return joined([[HOST], _at("path", assigned)])
         case ("url" | "pathq" | "capture.req.uri",):
             return [TARGET]
         case ("baseq" | "url32",):
@@ -168,12 +212,12 @@ def _fetched(call: Sequence[str], stored: Stored) -> Keys:
         case ("query",):
             return [QUERY]
         case ("str" | "int", *_):
-            return []
+            return []  # A constant comes from no part of the request.
     return [UNKNOWN]
 
 
 def _prefixes(masks: Sequence[str]) -> tuple[int, ...]:
-    """Return the lengths of the masks for IPv4 and IPv6; nothing if a rule cannot have them."""
+    """Return the prefix lengths of the IPv4 and IPv6 masks of `ipmask`; empty if invalid or 0."""
     try:
         pairs = zip(("0.0.0.0", "::"), masks, strict=False)
         lengths = tuple(ip_network(f"{base}/{mask}").prefixlen for base, mask in pairs)
@@ -183,6 +227,10 @@ def _prefixes(masks: Sequence[str]) -> tuple[int, ...]:
 
 
 def _converted(key: ForeignKey, call: Sequence[str]) -> Keys:
+    """Return what becomes of `key` after a converter; `call` is its name and its arguments.
+
+    After a converter that no sticky rule can imitate, the key stays whole, and gets a note.
+    """
     match call:
         case (name, *_) if _KEEPS_KEYS_APART.match(name):
             return [replace(key, is_altered=True)]
@@ -195,15 +243,15 @@ def _converted(key: ForeignKey, call: Sequence[str]) -> Keys:
         case ("url_dec", *_) if key.by != "target":
             return [replace(key, is_decoded=True)]
         case ("host_only",):
-            return [_field(key, "field", 1, ":", 1)]
-        case ("field" | "word" as kind, index, marks, *count) if _are_small(index, *count):
-            return [_field(key, kind, int(index), marks, int(count[0]) if count else 1)]
+            return [_field(key, "field", 1, ":", 1)]  # This is the same as `field(1,:)`.
+        case ("field" | "word" as kind, index, characters, *count) if _are_small(index, *count):
+            return [_field(key, kind, int(index), characters, int(count[0]) if count else 1)]
         case ("bytes", offset, *length) if _are_small(offset, *length):
-            most = f"{{1,{length[0]}}}" if length else "*"
-            return [_within(key, f".{{{offset}}}(.{most})")]
-        case ("ltrim" | "rtrim" as kind, marks):
-            run = f"[{re.escape(marks)}]*"
-            return [_within(key, f"{run}(.*)" if kind == "ltrim" else f"(.*?){run}$")]
+            quantifier = f"{{1,{length[0]}}}" if length else "*"
+            return [_within(key, f".{{{offset}}}(.{quantifier})")]
+        case ("ltrim" | "rtrim" as kind, characters):
+            trimmed = f"[{re.escape(characters)}]*"
+            return [_within(key, f"{trimmed}(.*)" if kind == "ltrim" else f"(.*?){trimmed}$")]
         case ("regsub", pattern, new, *flags):
             return _substituted(key, pattern, new, "".join(flags))
     return [key.noting(WHOLE_VALUE)]
@@ -214,53 +262,73 @@ def _are_small(*numbers: str) -> bool:
 
 
 def _within(key: ForeignKey, regex: str) -> ForeignKey:
-    """Return the key for a `regex` that matches from the beginning of its present value."""
+    """Narrow `key` by a `regex` that matches from the beginning of its present value.
+
+    If the key has a regular expression already, that works only if it ends with `(.*)`.
+    """
     if key.regex and not key.regex.endswith("(.*)"):
         return key.noting(WHOLE_VALUE)
     return key.narrowed((key.regex.removesuffix("(.*)") or "^") + regex)
 
 
 def _field(key: ForeignKey, kind: str, index: int, marks: str, count: int) -> ForeignKey:
-    """Apply the converter `field` or `word` (which skips empty fields); `count` 0 means all."""
-    earlier = _LAST_GROUP.fullmatch(key.regex or "^(.*)")
+    """Narrow `key` as the converter `field` does, or `word`, which skips empty fields.
+
+    `kind` is the converter's name. Any character of `marks` separates fields. `index` counts from
+    1, or from the end if it is negative. `count` fields are kept; 0 means all the rest. For
+    example, `field(2,/)` gives `^[^/]*/([^/]+)`.
+    """
+    earlier_regex = _LAST_GROUP.fullmatch(key.regex or "^(.*)")
+    # The key `target` is the path with its query, so other delimiters may be found in either.
     may_be_in_query = key.by == "target" and (marks, index) != ("?", 1) and {*marks} - {*"/?"}
-    if earlier is None or not (index and marks) or may_be_in_query:
+    if earlier_regex is None or not (index and marks) or may_be_in_query:
         return key.noting(WHOLE_VALUE)
     if key.by == "target" and marks == "?" and index != 1:
         return QUERY
-    mark = re.escape(marks) if len(marks) == 1 else f"[{re.escape(marks)}]"
-    other = f"[^{earlier[2] or ''}{re.escape(marks)}]"
-    edge = f"{mark}*"
-    gap = f"{mark}+"
-    text = f"{other}+"
-    if kind == "field":
-        edge = ""
-        gap = mark
-        text = f"{other}*"
-    most = f"{{0,{count - 1}}}" if count else "*"
-    group = f"({other}+)" if count == 1 else f"({text}(?:{gap}{text}){most})"
+
+    # Build the pieces of the regular expression. A field cannot contain a delimiter, nor a
+    # character at which the key's earlier group ended.
+    delimiter = re.escape(marks) if len(marks) == 1 else f"[{re.escape(marks)}]"
+    field_char = f"[^{earlier_regex[2] or ''}{re.escape(marks)}]"
+    padding = f"{delimiter}*"
+    separator = f"{delimiter}+"
+    one_field = f"{field_char}+"
+    if kind == "field":  # Unlike words, fields may be empty.
+        padding = ""
+        separator = delimiter
+        one_field = f"{field_char}*"
+    repeats = f"{{0,{count - 1}}}" if count else "*"
+    group = (
+        f"({field_char}+)" if count == 1 else f"({one_field}(?:{separator}{one_field}){repeats})"
+    )
+
     if index > 0:
-        return key.narrowed(earlier[1] + edge + (text + gap) * (index - 1) + group)
-    if key.regex:
+        return key.narrowed(
+            earlier_regex[1] + padding + (one_field + separator) * (index - 1) + group
+        )
+    if key.regex:  # Counting from the end is supported only for the whole value.
         return key.noting(WHOLE_VALUE)
-    return key.narrowed(group + (gap + text) * (-index - 1) + edge + "$")
+    return key.narrowed(group + (separator + one_field) * (-index - 1) + padding + "$")
 
 
 def _substituted(key: ForeignKey, pattern: str, new: str, flags: str) -> Keys:
     """Return the keys for a `regsub` that keeps one group, or cuts off the beginning or the end."""
-    is_first = pattern.startswith(("^", ".*"))
-    is_last = pattern.endswith(("$", ".*", ".*)", ".+)"))
-    has_branches = "|" in re.sub(r"\([^()]*\)", "", pattern)
-    if is_first and is_last and not has_branches:
-        return _replaced([key], "(?i)" * ("i" in flags) + pattern, new)
-    is_in_query = key.by == "target" and not is_last
+    matches_start = pattern.startswith(("^", ".*"))
+    matches_end = pattern.endswith(("$", ".*", ".*)", ".+)"))
+    has_alternatives = "|" in re.sub(r"\([^()]*\)", "", pattern)
+    case_flag = "i" if "i" in flags else ""
+    if matches_start and matches_end and not has_alternatives:  # The whole value is replaced.
+        return _replaced([key], ("(?i)" if case_flag else "") + pattern, new)
+
+    # Otherwise the pattern has to match at exactly one end, and must not use groups.
+    keeps_query = key.by == "target" and not matches_end
     if (
-        is_first == is_last
-        or has_branches
-        or is_in_query
+        matches_start == matches_end
+        or has_alternatives
+        or keeps_query
         or re.search(r"\\\d|\((?!\?)", new + pattern)
     ):
         return [key.noting(WHOLE_VALUE)]
-    cut = f"(?{'i' * ('i' in flags)}:{pattern.removeprefix('^')})"
-    found = _within(key, f"{cut}?(.*)" if is_first else f"(.*?){cut}?$")
-    return joined([[found]], has_text=bool(new))
+    removed = f"(?{case_flag}:{pattern.removeprefix('^')})"
+    remainder = _within(key, f"{removed}?(.*)" if matches_start else f"(.*?){removed}?$")
+    return joined([[remainder]], has_text=bool(new))

@@ -1,7 +1,9 @@
-"""Reads `haproxy.cfg` into a draft: its sections, and what they inherit from `defaults`.
+"""Reads `haproxy.cfg` into a `Draft`, the meshlb configuration that an import is building.
 
-`frontends` reads listeners and rules, `pools` servers and stickiness, and
-`keywords` lists what has no counterpart.
+This module merges each section with its `defaults`. Then `pools` converts the servers and the
+stickiness of each backend, and `frontends` the listeners and their rules. They mark the lines that
+they convert as used. A line that is left over gets a note for the user, with the advice that
+`keywords` has for it.
 """
 
 import os
@@ -41,12 +43,14 @@ from meshlb.foreign_config.notes import NO_COUNTERPART, NOT_STICKY, ROUTE_LOST, 
 from meshlb.foreign_config.source import SourceLine, UnreadableError
 
 PROXIES: Final = ("frontend", "backend", "listen")
+"""The kinds of section that serve clients; HAProxy calls them proxies."""
 
 
 def read(files: Sequence[tuple[str, SourceLine]], draft: Draft) -> None:
     """Fill `draft` from a `haproxy.cfg` and the further files that HAProxy reads after it.
 
-    `files` has the text of each and its first line, in the order of HAProxy's options `-f`.
+    `files` has the text of each file and the position of its first line, in the order of HAProxy's
+    `-f` options.
 
     Raises:
         UnreadableError: no section serves clients.
@@ -66,54 +70,73 @@ def read(files: Sequence[tuple[str, SourceLine]], draft: Draft) -> None:
 
 
 class _Reader:
+    """Converts the parsed sections of one HAProxy configuration into `draft`."""
+
     def __init__(self, draft: Draft, sections: Sequence[Section]) -> None:
         self.draft = draft
         self.sections = sections
         self.served: dict[str, ProxySection] = {}
+        """The `backend` and `listen` sections by name. A disabled section has an empty entry."""
 
     def read(self, directory: Path) -> None:
         """Read all sections; relative file names refer to `directory`."""
-        known = Globals(directory, self.sections)
-        words = {word for each in self.sections for line in each.lines for word in line.words}
-        has_tls = not words.isdisjoint(("ssl", "check-ssl"))
+        global_state = Globals(directory, self.sections)
+        all_words = {
+            word for section in self.sections for line in section.lines for word in line.words
+        }
+        has_tls = not all_words.isdisjoint(("ssl", "check-ssl"))
+
+        # Add notes on the sections and the `global` lines that are not converted.
         for section in self.sections:
             if section.kind in SECTIONS:
-                what = f"{section.kind} {section.name}".strip()
-                self.draft.notes.add(section.place, what, SECTIONS[section.kind])
-            for line in section.lines if section.kind == "global" else ():
-                instead = advice_on_global(line.text, has_tls=has_tls)
-                if instead and not known.used.has(line) and line.words[0] != DOUBTFUL:
-                    self.draft.notes.about(line, instead)
-        proxies: list[tuple[Section, list[Line]]] = []
-        listed = self._proxies()
-        stored = _stored_by_frontends(listed)
-        for section, lines in listed:
-            for word in ("acl", "mode", "enabled", "disabled"):
-                take(known.used, lines, word)
+                title = f"{section.kind} {section.name}".strip()
+                self.draft.notes.add(section.place, title, SECTIONS[section.kind])
+            if section.kind == "global":
+                for line in section.lines:
+                    advice = advice_on_global(line.text, has_tls=has_tls)
+                    if advice and not global_state.used.has(line) and line.words[0] != DOUBTFUL:
+                        self.draft.notes.about(line, advice)
+
+        # Make the pools first, because the routes of the listeners refer to them.
+        enabled_proxies: list[tuple[Section, list[Line]]] = []
+        all_proxies = self._proxies()
+        values_by_backend = _stored_by_frontends(all_proxies)
+        for section, lines in all_proxies:
+            for keyword in ("acl", "mode", "enabled", "disabled"):
+                take(global_state.used, lines, keyword)  # These lines need no note of their own.
             if _is_enabled(lines):
-                proxies.append((section, lines))
+                enabled_proxies.append((section, lines))
                 if section.kind != "frontend":
-                    fronts = stored.get(section.name) or stored.get("", [])
-                    pool = add_pool(self.draft, section, lines, known, fronts)
+                    # A backend that no frontend names may still be reached by a computed name ("").
+                    values = values_by_backend.get(section.name) or values_by_backend.get("", [])
+                    pool = add_pool(self.draft, section, lines, global_state, values)
                     self.served[section.name] = ProxySection(
                         section.name, lines, acls_of(lines), pool.name, _has_answers(lines)
                     )
             else:
+                # A rule that leads to this empty stand-in becomes a route that answers 503.
                 self.served.setdefault(section.name, ProxySection(section.name, [], {}))
                 if section.kind != "backend":
                     self.draft.notes.add(
                         section.place, section.name, "is disabled in the old file; left out"
                     )
-        for section, lines in proxies:
+
+        for section, lines in enabled_proxies:
             self._note_defaults(section, lines)
             if section.kind != "backend":
-                own = ProxySection(section.name, lines, acls_of(lines))
-                own = self.served[section.name] if section.kind == "listen" else own
-                add_listeners(self.draft, section, own, self.served, known)
-        for section, lines in proxies:
-            if section.kind == "backend" and stored.keys().isdisjoint((section.name, "")):
-                known.used.mark(*filter(rule_set_of, lines), at=lines)  # No request gets there.
-            self._note_unused(lines, known.used)
+                frontend = ProxySection(section.name, lines, acls_of(lines))
+                if section.kind == "listen":  # It is a frontend and a backend in one.
+                    frontend = self.served[section.name]
+                add_listeners(self.draft, section, frontend, self.served, global_state)
+
+        # Only now is it known which lines nothing has converted.
+        for section, lines in enabled_proxies:
+            if section.kind == "backend" and values_by_backend.keys().isdisjoint(
+                (section.name, "")
+            ):
+                # No frontend leads to this backend, so its rules need no note.
+                global_state.used.mark(*filter(rule_set_of, lines), at=lines)
+            self._note_unused(lines, global_state.used)
 
     def _proxies(self) -> list[tuple[Section, list[Line]]]:
         """Return the sections that serve clients, each with the lines of its `defaults` first.
@@ -121,87 +144,99 @@ class _Reader:
         A section `defaults` does not inherit from the one before it, only from the one that it
         names with `from`.
         """
-        latest: list[Line] = []
-        named: dict[str, list[Line]] = {}
-        found = []
+        latest_defaults: list[Line] = []
+        defaults_by_name: dict[str, list[Line]] = {}
+        proxies = []
         for section in self.sections:
             if section.kind not in ("defaults", *PROXIES):
                 continue
             is_defaults = section.kind == "defaults"
             lines = self._filled_in(section)
-            inherited = named.get(section.parent, [] if is_defaults else latest)
-            if section.parent and section.parent not in named:
-                instead = "is missing: import the file that has it too"
+            inherited = defaults_by_name.get(section.parent, [] if is_defaults else latest_defaults)
+            if section.parent and section.parent not in defaults_by_name:
+                # The missing section may have had access rules, so fail closed.
+                advice = "is missing: import the file that has it too"
                 inherited = [
                     *inherited,
-                    Line(section.place, (DOUBTFUL, f"defaults {section.parent}", instead)),
+                    Line(section.place, (DOUBTFUL, f"defaults {section.parent}", advice)),
                 ]
             if last_line(lines, "stats", "auth"):  # These users replace the inherited ones.
                 inherited = [line for line in inherited if line.words[:2] != ("stats", "auth")]
             lines = [*without_replaced_rules(inherited, lines), *lines]
             if is_defaults:
-                latest = lines
+                latest_defaults = lines
                 if section.name:
-                    named[section.name] = lines
+                    defaults_by_name[section.name] = lines
             else:
-                found.append((section, with_direct_tests(section, lines)))
-        return found
+                proxies.append((section, with_direct_tests(section, lines)))
+        return proxies
 
     def _filled_in(self, section: Section) -> list[Line]:
-        """Return the lines of a section, without those that use unset environment variables."""
-        found = []
+        """Remove the lines of a section that use unset environment variables; return the others.
+
+        A line that may refuse requests becomes a `DOUBTFUL` line instead. Redirects, `use_backend`,
+        and rules that change a request or set a variable stay, with a note, because later rules
+        depend on them.
+        """
+        kept_lines = []
         for line in section.lines:
-            names = unset_in_action(line)
-            if not names or line.words[0].startswith(("log", "acl")):
-                found.append(line)  # `conditions` handles the variables in tests.
+            unset_names = unset_in_action(line)
+            if not unset_names or line.words[0].startswith(("log", "acl")):
+                kept_lines.append(line)  # `conditions` handles the variables in tests.
             elif (
                 may_refuse(line) and "redirect" not in line.words and line.words[0] != "use_backend"
             ):
-                found.append(Line(line.place, (DOUBTFUL, line.text, unset("HAProxy", *names))))
+                kept_lines.append(
+                    Line(line.place, (DOUBTFUL, line.text, unset("HAProxy", *unset_names)))
+                )
             else:
-                self.draft.notes.about(line, _label_of(line) + unset("HAProxy", *names))
+                self.draft.notes.about(line, _label_of(line) + unset("HAProxy", *unset_names))
                 if may_refuse(line) or changed_by(line) or "set-var" in line.text:
-                    found.append(line)
-        section.lines = found
-        return found
+                    kept_lines.append(line)
+        section.lines = kept_lines
+        return kept_lines
 
     def _note_defaults(self, section: Section, lines: Sequence[Line]) -> None:
         """Record the defaults of HAProxy that are in force for a section, and differ in meshlb."""
         is_http = (mode := last_line(lines, "mode")) is not None and mode.value == "http"
-        is_front = is_http and section.kind != "backend"
+        is_http_frontend = is_http and section.kind != "backend"
         has_servers = last_line(lines, "server") is not None
-        usual = {
-            **(defaults.OF_HAPROXY_FRONTENDS if is_front else {}),
+        advice_if_missing = {
+            **(defaults.OF_HAPROXY_FRONTENDS if is_http_frontend else {}),
             **(defaults.OF_HAPROXY_BACKENDS if has_servers else {}),
         }
-        for text, instead in usual.items():
-            if last_line(lines, *text.split()) is None:
-                self.draft.defaults[f"no `{text}`"] = instead
+        for directive, advice in advice_if_missing.items():
+            if last_line(lines, *directive.split()) is None:
+                self.draft.defaults[f"no `{directive}`"] = advice
         if has_servers and not any("check" in line.words[1:] for line in lines):
             self.draft.defaults["servers without `check`"] = defaults.NOT_CHECKED
-        binds = (line.words for line in lines if line.words[0] == "bind" and "ssl" in line.words)
-        if is_front and any({"alpn", "no-alpn"}.isdisjoint(words) for words in binds):
+        tls_binds = (
+            line.words for line in lines if line.words[0] == "bind" and "ssl" in line.words
+        )
+        if is_http_frontend and any({"alpn", "no-alpn"}.isdisjoint(words) for words in tls_binds):
             self.draft.defaults["`ssl` without `alpn`"] = defaults.NO_ALPN
         if error_pages_of(lines):
             self.draft.defaults["`errorfile` is a whole response"] = defaults.ONLY_THE_PAGE
 
-    def _note_unused(self, lines: Sequence[Line], used: Usage) -> None:
+    def _note_unused(self, lines: Sequence[Line], used_lines: Usage) -> None:
         """Add a note for each line of a section that nothing has converted there."""
         for line in lines:
             words = line.words
-            is_time = words[0] == "timeout" and seconds_of("".join(words[2:3])) is not None
-            if instead := advice_on_arguments(line.text):
-                self.draft.notes.about(line, instead)
-            elif used.has(line, lines) or is_time or error_pages_of([line]):
+            # Time-outs and error pages are read without being marked as used.
+            is_timeout = words[0] == "timeout" and seconds_of("".join(words[2:3])) is not None
+            if arguments_advice := advice_on_arguments(line.text):
+                self.draft.notes.about(line, arguments_advice)
+            elif used_lines.has(line, lines) or is_timeout or error_pages_of([line]):
                 continue
-            elif words[0] == DOUBTFUL:
+            elif words[0] == DOUBTFUL:  # The rule's text and the advice follow this keyword.
                 self.draft.notes.add(line.place, words[1], words[2])
             elif (advice := advice_on(line)) != "":
-                shown = words[: 2 if words[0] in ("option", "stats", "compression") else 1]
+                # `advice` is None for an unknown line. The note quotes that in full, like a rule.
+                keyword = words[: 2 if words[0] in ("option", "stats", "compression") else 1]
                 is_rule = rule_set_of(line) > 0
-                usual = "no route leads to this rule; left out" if is_rule else NO_COUNTERPART
-                what = line.text if is_rule or advice is None else " ".join(shown)
-                self.draft.notes.add(line.place, what, advice or usual)
+                fallback = "no route leads to this rule; left out" if is_rule else NO_COUNTERPART
+                quoted = line.text if is_rule or advice is None else " ".join(keyword)
+                self.draft.notes.add(line.place, quoted, advice or fallback)
 
 
 def _label_of(line: Line) -> str:
@@ -212,26 +247,34 @@ def _label_of(line: Line) -> str:
 
 
 def _stored_by_frontends(proxies: Sequence[tuple[Section, list[Line]]]) -> dict[str, list[Stored]]:
-    """Map each backend to the values that its frontends set; "" stands for computed names."""
-    found: dict[str, list[Stored]] = {}
+    """Return for each backend's name the variables and headers that each of its frontends sets.
+
+    A backend's stickiness may depend on them. The key "" collects the frontends that compute the
+    name of a backend, as in `use_backend %[req.hdr(host)]`.
+    """
+    values_by_backend: dict[str, list[Stored]] = {}
     for section, lines in proxies:
         if section.kind != "backend" and _is_enabled(lines):
-            stored = stored_by(lines, {})
-            uses = (line for line in lines if line.words[0] in ("use_backend", "default_backend"))
-            for name in {"" if "%" in line.value else line.value for line in uses}:
-                found.setdefault(name, []).append(stored)
-    return found
+            values = stored_by(lines, {})
+            switching_rules = (
+                line for line in lines if line.words[0] in ("use_backend", "default_backend")
+            )
+            for name in {"" if "%" in line.value else line.value for line in switching_rules}:
+                values_by_backend.setdefault(name, []).append(values)
+    return values_by_backend
 
 
 def _is_enabled(lines: Sequence[Line]) -> bool:
+    """Return whether a section is enabled; the last `enabled` or `disabled` line decides."""
     states = [line.words[0] for line in lines if line.words in (("disabled",), ("enabled",))]
     return states[-1:] != ["disabled"]
 
 
 def _has_answers(lines: Sequence[Line]) -> bool:
-    """Return whether a backend answers with more than an error.
+    """Return whether a backend has anything to pass requests to, rather than only answering 503.
 
-    People send requests to an empty backend in order to block them.
+    This matters for access control: people send requests to an empty backend in order to block
+    them.
     """
     return any(
         line.words[0] in ("dispatch", "use-fcgi-app")

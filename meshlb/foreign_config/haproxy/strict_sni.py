@@ -1,6 +1,7 @@
-"""Finds the hosts that `strict-sni` of a `bind` has refused: those without a certificate.
+"""Finds the hosts that a `bind` with `strict-sni` refuses: those without a certificate.
 
-HAProxy tests the server name in the handshake. A listener cannot, so a route tests the host.
+HAProxy tests the server name in the TLS handshake. A listener of meshlb cannot, so the import adds
+routes that refuse these hosts.
 """
 
 import re
@@ -12,7 +13,9 @@ from meshlb.config.certificates.loading import common_names, read_certificates, 
 from meshlb.foreign_config.draft import Options, fits
 
 _is_server_name = re.compile(r"(?![\d.]+\Z)(?:\*\.)?[\w.-]+", re.ASCII).fullmatch
-"""Clients send no IP address as a server name, and a star only stands for the first label."""
+"""Matches the names that can match an SNI name. Clients send no IP address there, and a `*` can
+only stand for the first label.
+"""
 
 
 class BindCertificate(NamedTuple):
@@ -23,14 +26,21 @@ class BindCertificate(NamedTuple):
 
 
 def hosts_without_certificate(certificates: Sequence[BindCertificate]) -> Iterator[Options]:
-    """Yield the conditions of routes that together match all hosts without a certificate."""
-    served = [(_names_of(each), _exceptions_of(each)) for each in certificates]
-    hosts = dict.fromkeys(name for names, _ in served for name in names)
+    """Yield the conditions of routes that together match all hosts without a certificate.
+
+    The first matches all hosts that no certificate names; it is empty, and so matches everything,
+    if there are no names. The others match the hosts that a `!` filter excludes from a wildcard.
+    """
+    names_and_exclusions = [(_names_of(cert), _exceptions_of(cert)) for cert in certificates]
+    hosts = dict.fromkeys(name for names, _ in names_and_exclusions for name in names)
     yield {"unless": [{"host": host} for host in hosts]} if hosts else {}
-    for host in dict.fromkeys(name for _, exceptions in served for name in exceptions):
+
+    for host in dict.fromkeys(name for _, excluded in names_and_exclusions for name in excluded):
         wildcard = "*." + host.partition(".")[2]
-        has_other = any(wildcard in names and host not in but for names, but in served)
-        if host not in hosts and wildcard in hosts and not has_other:
+        has_other_cert = any(
+            wildcard in names and host not in excluded for names, excluded in names_and_exclusions
+        )
+        if host not in hosts and wildcard in hosts and not has_other_cert:
             yield {"host": host}
 
 
@@ -46,7 +56,7 @@ def _names_of(certificate: BindCertificate) -> list[str]:
 
 
 def _exceptions_of(certificate: BindCertificate) -> list[str]:
-    return _valid_hosts(each[1:] for each in certificate.filters if each.startswith("!"))
+    return _valid_hosts(name[1:] for name in certificate.filters if name.startswith("!"))
 
 
 def _valid_hosts(names: Iterable[str]) -> list[str]:

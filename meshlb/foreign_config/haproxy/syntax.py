@@ -1,6 +1,8 @@
 """Parses the syntax of `haproxy.cfg`: sections, lines, words and durations.
 
-See "Quoting and escaping" and "Time format" in HAProxy's configuration manual.
+It also has the helpers with which the rest of this package looks up lines and arguments, and reads
+pattern files and maps. See "Quoting and escaping" and "Time format" in HAProxy's configuration
+manual.
 """
 
 import math
@@ -23,25 +25,35 @@ SECTIONS_WORDS: Final = """
 SECTIONS: Final = frozenset(SECTIONS_WORDS.split())
 
 DOUBTFUL: Final = ".doubtful"
-"""Begins a line that stands for an access rule which cannot be read; its text and advice follow."""
+"""The keyword of a made-up line that stands in for a possible access rule which cannot be read.
 
-_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", **{each: each for each in " #\\\"'$"}}
+The two words after it are the rule's text and the advice for the user. The requests that such a
+line may affect are refused, so that the import fails closed.
+"""
+
+_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", **{char: char for char in " #\\\"'$"}}
 """The backslash escapes. Before any other character, the backslash stays."""
 VARIABLE: Final = re.compile(
     r"\$(?:(?P<bare>[A-Za-z_]\w*)|"
     r"\{(?P<braced>[A-Za-z_]\w*)(?P<each>\[\*\])?(?:-(?P<default>[^}]*))?\})",
     re.ASCII,
 )
+"""Matches an environment variable: `$NAME`, `${NAME}`, `${NAME[*]}` or `${NAME-DEFAULT}`."""
 _ESCAPE: Final = r"\\(?P<escape>x[0-9A-Fa-f]{2}|.?)"
 _PLAIN: Final = re.compile(rf"{_ESCAPE}|'(?P<strong>[^']*)'?|.", re.DOTALL)
+"""Matches the next piece of a word outside double quotes: an escape, a text in single quotes
+(HAProxy's "strong quoting"), or one character.
+"""
 _QUOTED: Final = re.compile(rf"{_ESCAPE}|{VARIABLE.pattern}|.", re.DOTALL | re.ASCII)
-"""Matches the next piece of a word between double quotes; `_PLAIN` does so elsewhere."""
+"""Matches the next piece of a word between double quotes: an escape, a variable, or one character.
+"""
 
 _OLD_TIMES: Final = {
     "clitimeout": ["timeout", "client"],
     "contimeout": ["timeout", "connect"],
     "srvtimeout": ["timeout", "server"],
 }
+"""The modern spelling of each obsolete keyword for a time-out."""
 _TIME: Final = re.compile(r"(\d{1,12})(us|ms|s|m|h|d)?", re.ASCII)
 _SECONDS: Final = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 
@@ -67,14 +79,14 @@ class Line:
 
 @dataclass(slots=True)
 class Section:
-    """A section, such as `backend app`; `name` may be empty."""
+    """A section, such as `backend app`, whose `kind` is `backend`; `name` may be empty."""
 
     place: SourceLine
     kind: str
     name: str
     lines: list[Line] = field(default_factory=list)
     parent: str = ""
-    """The `defaults` that a section names with `from`."""
+    """The name of the `defaults` section that follows `from`; empty if there is no `from`."""
 
 
 def sections_of(lines: Iterable[Line]) -> list[Section]:
@@ -87,80 +99,88 @@ def sections_of(lines: Iterable[Line]) -> list[Section]:
             name = words[1] if len(words) > 1 and words[1] != "from" else ""
             sections.append(Section(line.place, words[0], name, parent="".join(parent)))
             if words[0] in ("frontend", "listen") and ":" in "".join(words[2:3]):
-                # This is the syntax before HAProxy 1.5.
+                # Before HAProxy 1.5, the address to bind could follow the section's name.
                 sections[-1].lines.append(Line(line.place, ("bind", *words[2:])))
         elif sections:
-            first = _OLD_TIMES.get(words[0], words[:1])
-            sections[-1].lines.append(Line(line.place, (*first, *words[1:]), line.comment))
+            keyword = _OLD_TIMES.get(words[0], words[:1])
+            sections[-1].lines.append(Line(line.place, (*keyword, *words[1:]), line.comment))
     return sections
 
 
-def words_of(raw: str, variables: Mapping[str, str] | None = None) -> list[str]:
+def words_of(raw_line: str, variables: Mapping[str, str] | None = None) -> list[str]:
     """Return the words of a line, without quotes, escapes and the comment.
 
     Between double quotes `$NAME` and `${NAME}` are replaced by their values in `variables`. A name
     that is not there stays as it is written, and so do all names if `variables` is None.
     """
     words: list[str] = []
-    word: str | None = None
-    at, is_quoted = 0, False
-    while at < len(raw):
-        piece = (_QUOTED if is_quoted else _PLAIN).match(raw, at)
+    word: str | None = None  # None between words, because a word may also be empty: `""`.
+    offset = 0
+    is_quoted = False
+    while offset < len(raw_line):
+        piece = (_QUOTED if is_quoted else _PLAIN).match(raw_line, offset)
         assert piece is not None
-        at = piece.end()
+        offset = piece.end()
         text = piece[0]
         if (escape := piece["escape"]) is not None:
             text = _ESCAPES.get(escape, f"\\{escape}")
-            if escape[1:]:
+            if escape[1:]:  # A character code, as in `\x41`.
                 text = chr(int(escape[1:], 16))
-            elif escape == "$" and not is_quoted:
+            elif escape == "$" and not is_quoted:  # `\$` is an escape only between double quotes.
                 text = "\\$"
         elif text == '"':
             is_quoted = not is_quoted
             text = ""
         elif is_quoted:
-            if text[1:] and variables is not None:
+            if text[1:] and variables is not None:  # A longer piece is a variable.
                 text = value_of(piece, variables)
                 if piece["each"]:
-                    *before, text = text.split() or [""]
-                    words += [(word or "") + before[0], *before[1:]] if before else []
-                    word = None if before else word
+                    # `${NAME[*]}` expands to several words. The first of them continues the current
+                    # word, and the text after the variable continues the last.
+                    *leading_words, text = text.split() or [""]
+                    if leading_words:
+                        words += [(word or "") + leading_words[0], *leading_words[1:]]
+                        word = None
         elif piece["strong"] is not None:
             text = piece["strong"]
         elif text == "#":
             break
         elif text.isspace():
-            words += [] if word is None else [word]
+            if word is not None:
+                words += [word]
             word = None
             continue
         word = (word or "") + text
     return words if word is None else [*words, word]
 
 
-def filled_in(text: str, variables: Mapping[str, str], form: re.Pattern[str] = VARIABLE) -> str:
-    """Replace the variables in an address, where HAProxy accepts them without quotes."""
-    return form.sub(lambda match: value_of(match, variables), text)
+def filled_in(text: str, variables: Mapping[str, str], syntax: re.Pattern[str] = VARIABLE) -> str:
+    """Expand the variables in `text`, such as an address, in which they need no quotes."""
+    return syntax.sub(lambda match: value_of(match, variables), text)
 
 
 def value_of(match: re.Match[str], variables: Mapping[str, str]) -> str:
-    """Return the value of a variable, or the default given with it, or its own text."""
+    """Return the value of a matched variable; if it is unset, its default, or else its own text."""
     name = match["braced"] or match["bare"]
     return variables.get(name, match[0] if match["default"] is None else match["default"])
 
 
 def unset_in(words: Sequence[str]) -> list[str]:
-    """Return the names of variables that have not been replaced."""
-    found = (VARIABLE.finditer(word) for word in words)
-    return [match["braced"] or match["bare"] for matches in found for match in matches]
+    """Return the names of the environment variables that are left unexpanded in `words`."""
+    matches_by_word = (VARIABLE.finditer(word) for word in words)
+    return [match["braced"] or match["bare"] for matches in matches_by_word for match in matches]
 
 
 def unset_in_action(line: Line) -> list[str]:
-    """Return the variables that have not been replaced before the condition of a line."""
+    """Return the names of a line's unexpanded variables, except those after `if` or `unless`."""
     return unset_in([*takewhile(lambda word: word not in ("if", "unless"), line.words)])
 
 
 def seconds_of(text: str, unit: str = "ms") -> float | None:
-    """Return the seconds in `5s`, or in `5000`, which is in `unit`; None if it is not a time."""
+    """Convert a time such as `5s` to seconds; return None if `text` is not a time.
+
+    A bare number, such as `5000`, is taken to be in `unit`.
+    """
     match = _TIME.fullmatch(text)
     return None if match is None else int(match[1]) * _SECONDS[match[2] or unit]
 
@@ -175,9 +195,12 @@ def last_line(lines: Sequence[Line], *words: str) -> Line | None:
     return next((line for line in reversed(lines) if line.words[: len(words)] == words), None)
 
 
-def take(used: Usage, lines: Sequence[Line], *words: str) -> Line | None:
-    """Return the `last_line`, and mark it as used, together with those that it overrides."""
-    used.mark(*(line for line in lines if line.words[: len(words)] == words))
+def take(used_lines: Usage, lines: Sequence[Line], *words: str) -> Line | None:
+    """Return the last line that begins with `words`, or None, and mark all such lines as used.
+
+    The earlier ones are overridden, so they need no note that they were left out.
+    """
+    used_lines.mark(*(line for line in lines if line.words[: len(words)] == words))
     return last_line(lines, *words)
 
 
@@ -194,7 +217,9 @@ def timeout_of(lines: Sequence[Line], name: str) -> float | None:
 
 
 INSTALLED: Final = "/etc/haproxy/"
-"""The usual folder. When a copy is imported, paths below it are looked up next to that copy."""
+"""HAProxy's usual configuration folder. When a copy of that folder is imported, paths below it are
+looked up in the copy.
+"""
 
 map_lookup: Final = re.compile(
     r"%\[(?P<sample>.+),map(?:_(?P<method>str|beg|dom|end|reg|sub|ip))?"
@@ -209,24 +234,31 @@ def patterns_in(name: str, directory: Path) -> list[str]:
     Raises:
         UnreadableError: there is no such file, neither at `name` nor in `directory`.
     """
-    places = (directory / name.removeprefix(INSTALLED), directory / name)
-    found = (path for path in (*places, *copies_of(name, directory)) if os.path.isfile(path))
-    text = read_text(next(found, directory / name))
+    # The configuration may be a copy from another machine, so look next to it too.
+    candidates = (directory / name.removeprefix(INSTALLED), directory / name)
+    existing = (path for path in (*candidates, *copies_of(name, directory)) if os.path.isfile(path))
+    text = read_text(next(existing, directory / name))
     lines = (line.strip() for line in text.split("\n"))
     return [line for line in lines if line and not line.startswith("#")]
 
 
-def values_in(look_up: re.Match[str], directory: Path) -> list[tuple[str, str]]:
-    """Return the patterns of a map and their values, in the order in which HAProxy tries them.
+def values_in(lookup: re.Match[str], directory: Path) -> list[tuple[str, str]]:
+    """Return the (pattern, value) pairs of a map file, in the order in which HAProxy tries them.
+
+    `lookup` is a result of `map_lookup`, and names the file.
 
     Raises:
         UnreadableError: there is no such file; see `patterns_in`.
     """
-    lines = (line.split(maxsplit=1) for line in patterns_in(look_up["file"], directory))
-    first: dict[str, str] = {}
-    found = [(words[0], first.setdefault(words[0], words[1])) for words in lines if words[1:]]
-    if look_up["method"] == "ip":  # The smallest network wins.
-        found.sort(key=lambda pair: (pair[0].partition("/")[2] or "128").zfill(3), reverse=True)
-    if look_up["method"] == "beg":
-        found.sort(key=lambda pair: -len(pair[0]))
-    return found
+    lines = (line.split(maxsplit=1) for line in patterns_in(lookup["file"], directory))
+    # A pattern that is listed twice keeps its first value.
+    first_values: dict[str, str] = {}
+    entries = [
+        (words[0], first_values.setdefault(words[0], words[1])) for words in lines if words[1:]
+    ]
+    if lookup["method"] == "ip":
+        # The smallest network wins, so sort by prefix length, with single addresses first.
+        entries.sort(key=lambda pair: (pair[0].partition("/")[2] or "128").zfill(3), reverse=True)
+    if lookup["method"] == "beg":  # The longest prefix wins.
+        entries.sort(key=lambda pair: -len(pair[0]))
+    return entries

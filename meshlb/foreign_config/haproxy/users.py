@@ -1,4 +1,4 @@
-"""Converts the sections `userlist` of `haproxy.cfg` into files for the `users_file` of routes.
+"""Converts the `userlist` sections of `haproxy.cfg` into files for the `users_file` of routes.
 
 Each set of users that a route admits gets one htpasswd file, such as `staff.users`. Plain-text
 passwords are hashed with bcrypt.
@@ -38,13 +38,15 @@ Users = frozenset[User]
 
 
 class UserLists:
-    """All lists of users in a configuration."""
+    """The `userlist` sections of a configuration, and the htpasswd files made from them."""
 
     def __init__(self, sections: Iterable[Section]) -> None:
         """Read the sections `userlist`."""
         self._lists: dict[str, Users] = {}
         self._groups: dict[tuple[str, str], Users] = {}
+        """The members of each group, by the names of its list and of the group."""
         self._files: dict[Users, str] = {}
+        """The name of the file for each set of users; empty if none of them can log in."""
         self._hashes: dict[User, str] = {}
         for section in sections:
             if section.kind == "userlist":
@@ -57,74 +59,94 @@ class UserLists:
     def taken_by(self, words: Sequence[str]) -> Users | None:
         """Return the users whom a test such as `http_auth(staff)` accepts; None for other tests."""
         match = _TEST.fullmatch(words[0]) if words else None
-        if match is None or match["list"] not in self._lists or any(w[:1] == "-" for w in words):
+        # A word that begins with `-` is a flag such as `-f`, which is not supported here.
+        if (
+            match is None
+            or match["list"] not in self._lists
+            or any(word[:1] == "-" for word in words)
+        ):
             return None
         if not match["by_group"]:
             return None if words[1:] else self._lists[match["list"]]
-        groups = [self._groups.get((match["list"], each), frozenset()) for each in words[1:]]
+        groups = [self._groups.get((match["list"], group), frozenset()) for group in words[1:]]
         return frozenset[User]().union(*groups)
 
     def _name_of(self, users: Users) -> str:
-        named = {
+        """Return a name for the file of `users`.
+
+        It is the name of the list or group with exactly these users, or else that of a list which
+        contains them all, or else "users".
+        """
+        members_by_name = {
             **{f"{name}-{group}": members for (name, group), members in self._groups.items()},
             **self._lists,
         }
-        found = [name for name, members in named.items() if members == users]
-        within = [name for name, members in self._lists.items() if users <= members]
-        return label([*within, "users"][0] if not found else found[-1])
+        exact_names = [name for name, members in members_by_name.items() if members == users]
+        containing_lists = [name for name, members in self._lists.items() if users <= members]
+        return label([*containing_lists, "users"][0] if not exact_names else exact_names[-1])
 
     def guarded(
-        self, options: Options, users: Users, realm: str, place: SourceLine, draft: Draft
+        self, options: Options, users: Users, realm: str, source_line: SourceLine, draft: Draft
     ) -> Options:
-        """Return `options` with a login for `users`, or a 403 if no user file can be written.
+        """Return a route's `options` with a login for `users` added.
 
+        If no file of users can be written, return the options of a route that answers 403 instead.
         `draft` gets the file, and notes on users who cannot log in.
         """
         if not draft.has_files:
-            instead = (
+            advice = (
                 "refuses everybody now: import with --output, which also writes the file of users"
             )
-            draft.notes.add(place, "userlist", instead)
+            draft.notes.add(source_line, "userlist", advice)
             return refusal(403)
         if users not in self._files:
             self._files[users] = self._write(users, draft)
-        if not (name := self._files[users]):
+        if not (file_name := self._files[users]):
             draft.notes.add(
-                place, "userlist", "none of these users can log in, so the route refuses everybody"
+                source_line,
+                "userlist",
+                "none of these users can log in, so the route refuses everybody",
             )
             return refusal(403)
-        guarded: Options = {**options, "users_file": name}
-        removed = options.get("headers", {}).get("remove_request", ())
-        if "pool" in options and "authorization" not in map(str.lower, removed):
-            guarded["pass_password"] = True  # HAProxy passes the password on to the application.
+
+        login_options: Options = {**options, "users_file": file_name}
+        removed_headers = options.get("headers", {}).get("remove_request", ())
+        if "pool" in options and "authorization" not in map(str.lower, removed_headers):
+            login_options["pass_password"] = (
+                True  # HAProxy passes the password on to the application.
+            )
         if fits("listener.*.routes.*.realm", realm):
-            guarded["realm"] = realm
-        return guarded
+            login_options["realm"] = realm
+        return login_options
 
     def _write(self, users: Users, draft: Draft) -> str:
         """Add a file with these users, and return its name; empty if none of them can log in."""
-        lines = {}
-        for user in sorted(users, key=lambda each: each.place):
+        lines_by_name = {}
+        for user in sorted(users, key=lambda user: user.place):
             hashed = self._hash_of(user)
-            fault = _fault_of(user, hashed)
-            if fault:
-                draft.notes.add(user.place, f"user {user.name}", f"cannot log in: {fault}")
-            elif user.name in lines:
-                instead = (
+            problem = _fault_of(user, hashed)
+            if problem:
+                draft.notes.add(user.place, f"user {user.name}", f"cannot log in: {problem}")
+            elif user.name in lines_by_name:
+                advice = (
                     "has another password in an earlier list, which is used where both lists may "
                     "log in"
                 )
-                draft.notes.add(user.place, f"user {user.name}", instead)
+                draft.notes.add(user.place, f"user {user.name}", advice)
             else:
-                lines[user.name] = f"{user.name}:{hashed}\n"
-        if not lines:
+                lines_by_name[user.name] = f"{user.name}:{hashed}\n"
+        if not lines_by_name:
             return ""
-        taken = [each.removesuffix(".users") for each in draft.files]
-        name = unique(self._name_of(users), taken)
-        draft.files[f"{name}.users"] = "".join(lines.values())
+        taken_names = [file_name.removesuffix(".users") for file_name in draft.files]
+        name = unique(self._name_of(users), taken_names)
+        draft.files[f"{name}.users"] = "".join(lines_by_name.values())
         return f"{name}.users"
 
     def _hash_of(self, user: User) -> str:
+        """Return the hash of a user's password, which is computed once if it is in plain text.
+
+        A password with a NUL or an unset variable is returned as it is, for `_fault_of` to reject.
+        """
         if not user.is_plain or "\0" in user.secret or _unset_in(user.secret):
             return user.secret
         if user not in self._hashes:
@@ -152,13 +174,17 @@ def _read(lines: Iterable[Line]) -> tuple[dict[str, User], dict[str, set[str]]]:
 
 
 def _fault_of(user: User, hashed: str) -> str:
-    if name := _unset_in(user.secret):
-        return unset("HAProxy", name)
+    """Return why a user cannot log in with the hash `hashed`; empty if nothing is wrong."""
+    if variable := _unset_in(user.secret):
+        return unset("HAProxy", variable)
     if not user.name.isprintable() or ":" in user.name or user.name.startswith("#"):
         return "no client can send this name"
     return fault_of(hashed.encode())
 
 
 def _unset_in(secret: str) -> str:
-    """Return a variable that was not replaced. Hashes contain `$` too, but no braces."""
+    """Return the name of an unexpanded `${VARIABLE}` in a password; empty if there is none.
+
+    Only variables with braces are considered, because hashes contain `$` too.
+    """
     return next((match["braced"] for match in VARIABLE.finditer(secret) if match["braced"]), "")

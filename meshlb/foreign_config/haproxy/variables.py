@@ -1,4 +1,6 @@
-"""Replaces the tests of a variable that only copies the host or the path, as pfSense writes them.
+"""Makes tests of a variable convertible, if the variable only copies the host or the path.
+
+pfSense writes its rules in this way:
 
     acl wiki var(txn.txnhost) -m str -i wiki.example
     http-request set-var(txn.txnhost) hdr(host)
@@ -19,17 +21,23 @@ from meshlb.foreign_config.haproxy.syntax import Line, Section, last_line
 
 _NAME: Final = r"(?P<name>(?:txn|req)\.[\w.]+)"
 _CONVERTER: Final = "|".join(map(re.escape, sorted(SAME_HOST | SAME_PATH)))
-"""Other converters could add the client's identity, so that a test decides about access."""
+"""Matches the converters that a copy may have. Others could mix in the client's identity, so that a
+test of the variable would decide about access.
+"""
 
 _COPY: Final = re.compile(
     rf"http-request set-var\({_NAME}\) "
     rf"(?P<sample>(?:path|(?:req\.)?hdr\((?i:host)\))(?:,(?:{_CONVERTER}))*)"
 )
+"""Matches a rule without a condition that copies the path or the host into a variable."""
 _READ: Final = re.compile(rf"(?<![\w-])var\({_NAME}\)")
 
 
 def with_direct_tests(section: Section, lines: list[Line]) -> list[Line]:
-    """Return the `lines` of a section and its `defaults`, with samples in place of their copies."""
+    """Return `lines`, in which each test of such a variable tests the host or the path instead.
+
+    `lines` are those of `section` and of its `defaults`.
+    """
     mode = last_line(lines, "mode")
     if mode is None or mode.value != "http":
         return lines  # HAProxy ignores `http-request` here.
@@ -39,28 +47,35 @@ def with_direct_tests(section: Section, lines: list[Line]) -> list[Line]:
 
 def _copied_samples(section: Section, lines: Sequence[Line]) -> dict[str, str]:
     """Return the sample of each variable that is set once, for all requests, before its tests."""
-    # A rule of `defaults` may have run in the frontend, which could then change the variable.
-    copies = {line: found for line in section.lines if (found := _COPY.fullmatch(line.text))}
+    # Only the section's own lines qualify. A rule of `defaults` may have run in the frontend
+    # already, which could then have changed the variable.
+    copies = {line: match for line in section.lines if (match := _COPY.fullmatch(line.text))}
     if not copies:
         return {}
+
+    # Any mention of a variable other than `var(NAME)` is counted as a write.
     texts = {line.text for line in lines}
-    writes = Counter(name for text in texts for name in re.findall(_NAME, _READ.sub("", text)))
+    write_counts = Counter(
+        name for text in texts for name in re.findall(_NAME, _READ.sub("", text))
+    )
     acls = acls_of(lines)
-    tested: set[str] = set()
+    tested_variables: set[str] = set()
     samples: dict[str, str] = {}
-    edits: list[str] = []
+    edited_test_regexes: list[str] = []
     for rule in in_turn(lines):
         if rule.words[0] == "http-request" and action_of(rule) == "allow":
             break  # Some requests skip the later rules.
         copy = copies.get(rule)
-        if edit := changed_by(rule):
-            edits.append(edit)
-        if copy and any(re.search(each, copy["sample"].lower()) for each in edits):
-            continue  # Routes test the request as it has arrived.
-        if copy and writes[copy["name"]] == 1 and copy["name"] not in tested:
+        if regex := changed_by(rule):
+            edited_test_regexes.append(regex)
+        if copy and any(
+            re.search(edited, copy["sample"].lower()) for edited in edited_test_regexes
+        ):
+            continue  # This copies an edited request, but routes test the request as it arrived.
+        if copy and write_counts[copy["name"]] == 1 and copy["name"] not in tested_variables:
             samples[copy["name"]] = copy["sample"]
         for test in tests_in([rule], acls):
-            tested.update(_READ.findall(" ".join(test)))
+            tested_variables.update(_READ.findall(" ".join(test)))
     return samples
 
 
@@ -71,5 +86,5 @@ def _with_samples(line: Line, samples: Mapping[str, str]) -> Line:
         follows_brace = words[index - 1].lstrip("!") == "{"
         if follows_brace or (words[0], index) in (("acl", 2), ("use_backend", 1)):
             words[index] = _READ.sub(lambda read: samples.get(read["name"], read[0]), word)
-    # `Usage` knows a line by its identity.
+    # `Usage` knows a line by its identity, so an unchanged line must stay the same object.
     return line if tuple(words) == line.words else replace(line, words=tuple(words))
