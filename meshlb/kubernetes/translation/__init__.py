@@ -1,13 +1,16 @@
 """Translates Ingress objects as ingress-nginx interprets them, for nodes and for `meshlb import`.
 
-- `objects` is the input. `annotations`, `other_controllers` and `config_map` read its values.
+- `objects` has the input types. `annotations`, `other_controllers` and `config_map` parse the
+  annotations and the controller's ConfigMap.
 - One module for each feature turns annotations into options: `policy`, `cors`, `logins`, `pools`,
   `client_certificates`, `canaries`, `locations`, `snippets`, `location_rewrites` and
   `server_rewrites`.
-- `host` runs the steps that fill `drafts`: `placement`, `passthrough`, `canary_paths`, `routes`.
-- `fields` has the header fields for a whole listener.
+- `host` is the entry point. It runs the steps `placement`, `passthrough`, `canary_paths` and
+  `routes`, which share the state in `drafts`.
+- `listener_headers` has the headers that apply to a whole listener.
 
-The result is routes and pools as dicts in the notation of the configuration file. Throughout,
-`asked` is an object's `Annotations`, a *location* is a path with its backend, and to *close* a path
-is to answer 503 there. No pattern of an object is ever run by Python's `re`.
+The result is routes and pools, as dicts in the notation of the configuration file. As in nginx, a
+location is a path together with its backend. An Ingress that cannot be translated safely is
+rejected, and its paths answer 503. No regular expression from an Ingress is ever run by Python's
+`re`.
 """

@@ -1,11 +1,10 @@
 """Lists all annotations of ingress-nginx, and parses their values.
 
-Each is served, not needed, noted (ignored with a warning), or rejected because ignoring it would
-let in clients that nginx refused. The table is the source of docs/annotations.md.
+meshlb treats each annotation in one of four ways: it is served (translated), not needed, noted
+(ignored with a warning), or rejected because ignoring it would let in clients that nginx refused.
+`TABLE` is the source of docs/annotations.md.
 
-The translation reads values through `Annotations`, which collects a `Finding` for each problem. A
-*guard* is a finding about an access rule that meshlb cannot enforce. A *switch*, such as
-`affinity`, enables other annotations, its *details*, such as `session-cookie-name`.
+The translation reads values through `Annotations`, which collects a `Finding` for each problem.
 """
 
 import re
@@ -17,13 +16,16 @@ from meshlb.kubernetes.translation import other_controllers
 from meshlb.kubernetes.translation.objects import Finding, may_refuse
 
 PREFIXES: Final = ("nginx.ingress.kubernetes.io/", "ingress.kubernetes.io/")
-"""The prefix of ingress-nginx, and its earlier one."""
+"""The current prefix of ingress-nginx's annotations, and its legacy prefix."""
 
 SHARED_KEY: Final = "meshlb.io/shared-key"
-"""meshlb's own annotation, which keeps its prefix in the table."""
+"""meshlb's own annotation. Unlike the others, it keeps its prefix in `TABLE`."""
 
 FINDINGS_MAX: Final = 32
-"""The most notes on one object for one host. Further ones are dropped, except for guards."""
+"""The most findings for one Ingress at one host.
+
+Further ones are dropped, except that an unenforceable access rule is still recorded.
+"""
 
 _FLAGS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
 _OFF: Final = ("false", "off", "0")
@@ -38,7 +40,8 @@ _SENT_ANYWAY: Final = frozenset(
         "proxy_set_header x-original-uri $request_uri",
     )
 )
-"""The directives of an `auth-snippet` for fields that a login service gets in any case."""
+"""The `auth-snippet` directives that only set headers which meshlb sends to a login service anyway.
+"""
 
 _is_number = re.compile(r"\+?\d{1,18}", re.ASCII).fullmatch
 
@@ -53,13 +56,13 @@ class Treatment(StrEnum):
 
 
 class Rule(NamedTuple):
-    """A row of the table.
+    """How meshlb treats one annotation; a row of `TABLE`.
 
     Attributes:
-        advice: what happens instead, for one that is noted or rejected.
+        advice: for a noted or rejected annotation, the warning that says what happens instead.
         harmless: the values, in lower case, that ask for what meshlb does anyway.
-        needs: the annotation without which it has no effect in ingress-nginx either.
-        effect: what the manual says of one that has no `advice`.
+        needs: another annotation, without which ingress-nginx ignores this one too.
+        effect: for an annotation without `advice`, its description in the manual.
     """
 
     treatment: Treatment
@@ -205,6 +208,7 @@ _ROWS: Final = {
     "enable-modsecurity enable-owasp-core-rules modsecurity-snippet": _rejected(_FIREWALL),
     "modsecurity-transaction-id": _rejected(_FIREWALL, needs="enable-modsecurity"),
 }
+"""The source of `TABLE`. Each key is a list of annotation names, separated by white space."""
 
 TABLE: Final = {name: rule for names, rule in _ROWS.items() for name in names.split()}
 """All annotations that ingress-nginx knows, without their prefix, and `SHARED_KEY`."""
@@ -230,8 +234,9 @@ _DETAILS: Final = {
     "rewrite-target": "x-forwarded-prefix",
     "temporal-redirect": "temporal-redirect-code",
 }
+"""Maps annotations that enable a feature to those that configure it; both are lists of names."""
 _SWITCHES: Final = {name: key.split() for key, names in _DETAILS.items() for name in names.split()}
-"""Maps an annotation that only refines others to the annotations that enable it (any one will)."""
+"""Maps an annotation that configures a feature to the annotations that enable it (any one will)."""
 
 _OUTRANKED_BY: Final = {
     "whitelist-source-range": "allowlist-source-range",
@@ -239,6 +244,7 @@ _OUTRANKED_BY: Final = {
     "permanent-redirect": "temporal-redirect",
     "canary-by-header-pattern": "canary-by-header-value",
 }
+"""Maps an annotation to the one that takes precedence if an Ingress has both."""
 
 _CHOICES: Final = {
     "satisfy": ("all", "any"),
@@ -250,24 +256,36 @@ _CHOICES: Final = {
 """The valid values of some annotations; an invalid value is treated as the first one."""
 
 AS_IN_NGINX: Final = "as in ingress-nginx"
-"""The end of a note on something that the old controller has ignored too."""
+"""The ending of a warning about something that ingress-nginx ignores too."""
 
 
 class Annotations:
-    """The annotations of one object, and what was found while reading them.
+    """The annotations of one Ingress, and the problems that were found while reading them.
+
+    Methods take an annotation's name without its prefix. Reading a value marks the annotation as
+    used, so that `note_unused` can warn about the others.
 
     Attributes:
-        findings: in the order in which they were found.
+        findings: the problems, in the order in which they were found.
     """
 
     def __init__(self, given: Mapping[str, str], defaults: Mapping[str, str]) -> None:
-        """Take an object's annotations with their prefixes, and the controller's `defaults`."""
+        """Parse an Ingress's annotations, and add findings for those that have no effect.
+
+        Args:
+            given: the annotations, with their prefixes.
+            defaults: the default values from the controller's ConfigMap.
+        """
         self.confined: Finding | None = None
-        """A snippet's unenforceable access rule, for which only its own paths are refused."""
+        """An unenforceable access rule in a snippet that applies only to certain paths, if any.
+
+        Requests for those paths are refused, so the rest of the Ingress can usually be served.
+        """
         self.findings: list[Finding] = []
         self._defaults = defaults
         self._own = dict[str, str]()
         self._used: set[str] = set()
+
         for key, value in given.items():
             domain, slash, name = key.partition("/")
             if key == SHARED_KEY:
@@ -275,30 +293,34 @@ class Annotations:
             elif domain + slash not in PREFIXES:
                 self.add(other_controllers.finding_of(key, value))
             elif value.strip() and (name not in self._own or domain + slash == PREFIXES[0]):
+                # If an annotation occurs with both prefixes, the current prefix wins.
                 self._own[name] = value if name.endswith("-snippet") else value.strip()
+
         for name, value in self._own.items():
             self._look_up(name, value)
         for name, value in self._own.items():
-            if value.lower() not in _OFF and (why := self._why_unused(name, value)):
-                self.add(Finding(name, f"{why}, {AS_IN_NGINX}"))
+            # An annotation that is switched off needs no warning.
+            if value.lower() not in _OFF and (reason := self._why_unused(name, value)):
+                self.add(Finding(name, f"{reason}, {AS_IN_NGINX}"))
 
     def _why_unused(self, name: str, value: str) -> str:
-        """Return why an annotation has no effect; one that is switched off needs no note."""
-        if (switches := _SWITCHES.get(name)) and not any(map(self.has, switches)):
-            return f"has no effect without `{'` or `'.join(switches)}`"
-        if (other := _OUTRANKED_BY.get(name)) and self._own.get(other, value) != value:
-            return f"has no effect next to `{other}`"
+        """Return why ingress-nginx would ignore an annotation too; empty if it would not."""
+        if (enablers := _SWITCHES.get(name)) and not any(map(self.has, enablers)):
+            return f"has no effect without `{'` or `'.join(enablers)}`"
+        if (preferred := _OUTRANKED_BY.get(name)) and self._own.get(preferred, value) != value:
+            return f"has no effect next to `{preferred}`"
         if (choices := _CHOICES.get(name)) and value not in choices:
             return f"expected {' or '.join(choices)}; `{choices[0]}` applies"
         return ""
 
     def _look_up(self, name: str, value: str) -> None:
+        """Add a finding if an annotation is unknown, or asks for something that meshlb lacks."""
         rule = TABLE.get(name)
         if rule is None:
             # It may be misspelt, or for another controller that uses the same prefix.
-            is_harmless = name.endswith("-snippets") and not may_refuse(value)
-            if not is_harmless and (why := other_controllers.why_open(name, value)):
-                self.add(Finding(name, why, is_access_rule=True))
+            is_harmless_snippet = name.endswith("-snippets") and not may_refuse(value)
+            if not is_harmless_snippet and (advice := other_controllers.why_open(name, value)):
+                self.add(Finding(name, advice, is_access_rule=True))
             elif value.lower() not in _OFF:
                 self.add(Finding(name, "is not an annotation of ingress-nginx; ignored"))
         elif (
@@ -309,29 +331,37 @@ class Annotations:
             )
 
     def _asks_for_something(self, name: str) -> bool:
-        """Return whether an annotation has a value that is not harmless; True without a name."""
+        """Return whether an annotation is set to a value other than its harmless ones.
+
+        An empty name gives True: it is the `needs` of a rule that depends on no other annotation.
+        """
         value = self._own.get(name, "").lower()
         if name == "auth-snippet":
-            return not {" ".join(each.split()) for each in value.split(";")} <= _SENT_ANYWAY
+            directives = {" ".join(directive.split()) for directive in value.split(";")}
+            return not directives <= _SENT_ANYWAY
         return not name or value not in ("", *TABLE[name].harmless)
 
     def note_unused(self) -> None:
-        """Note each annotation that is listed as served, but that the translation has not read."""
-        known = self._used | {each.subject for each in self.findings}
+        """Warn about each annotation that meshlb supports, but the translation has not read."""
+        handled = self._used | {finding.subject for finding in self.findings}
         for name, value in self._own.items():
             is_served = name in TABLE and TABLE[name].treatment is Treatment.SERVED
-            # Its switch has been read, and has made it needless.
-            is_detail = not known.isdisjoint((*_SWITCHES.get(name, ()), _OUTRANKED_BY.get(name)))
-            if is_served and name not in known and not is_detail and value.lower() not in _OFF:
+            # An annotation that enables or outranks this one was read, and has made it irrelevant.
+            is_moot = not handled.isdisjoint((*_SWITCHES.get(name, ()), _OUTRANKED_BY.get(name)))
+            if is_served and name not in handled and not is_moot and value.lower() not in _OFF:
                 self.add(Finding(name, "has no effect on the paths of this host"))
 
     def has(self, name: str) -> bool:
-        """Return whether the object itself has an annotation."""
+        """Return whether the Ingress has an annotation; a default does not count."""
         return name in self._own
 
     def differing(self, other: "Annotations") -> list[str]:
-        """Return the served annotations of the object for which `other` has another value."""
-        served = (n for n in self._own if n in TABLE and TABLE[n].treatment is Treatment.SERVED)
+        """Return the names of this Ingress's supported annotations that differ in `other`."""
+        served = (
+            name
+            for name in self._own
+            if name in TABLE and TABLE[name].treatment is Treatment.SERVED
+        )
         return [name for name in served if self.text(name) != other.text(name)]
 
     def text(self, name: str) -> str:
@@ -341,7 +371,7 @@ class Annotations:
         return self._own.get(name) or self._defaults.get(name, "")
 
     def flag(self, name: str, *, default: bool = False) -> bool:
-        """Return the value of an annotation that is true or false."""
+        """Return the value of a boolean annotation; an invalid value is reported and ignored."""
         text = self.text(name).lower()
         if text and text not in _FLAGS:
             self.note(name, "expected true or false; ignored")
@@ -349,7 +379,7 @@ class Annotations:
         return _FLAGS.get(text, default)
 
     def number(self, name: str) -> int | None:
-        """Return the value of an annotation that is a whole number; None if it has none."""
+        """Return the value of an integer annotation, or its default; None if neither is valid."""
         text = self.text(name)
         if text and not _is_number(text):
             self.note(name, "expected a whole number without a unit; ignored")
@@ -357,20 +387,21 @@ class Annotations:
         return int(text) if _is_number(text) else None
 
     def note(self, name: str, advice: str, *, is_access_rule: bool = False) -> None:
-        """Add a finding about the value of an annotation."""
+        """Add a finding about an annotation, which quotes its value."""
         self.add(Finding(name, advice, self.text(name), is_access_rule))
 
     def add(self, finding: Finding | None) -> None:
-        """Add a finding, unless it is known or there are too many."""
+        """Add a finding, unless it is None or a duplicate, or `FINDINGS_MAX` is reached."""
         if finding is None or finding in self.findings:
             return
+        # The first unenforceable access rule is recorded even beyond the limit.
         if len(self.findings) < FINDINGS_MAX or (finding.is_access_rule and not self.unenforced):
             self.findings.append(finding)
-        elif finding.is_access_rule and (first := self.unenforced):
-            # There is no room for this guard, so widen the first one to all requests.
-            self.findings[self.findings.index(first)] = first._replace(where="[{}]")
+        elif finding.is_access_rule and (first_rule := self.unenforced):
+            # This access rule is dropped, so widen the first one to cover all requests.
+            self.findings[self.findings.index(first_rule)] = first_rule._replace(where="[{}]")
 
     @property
     def unenforced(self) -> Finding | None:
-        """The first finding about an access rule that meshlb cannot enforce."""
-        return next((each for each in self.findings if each.is_access_rule), None)
+        """The first finding about an access rule that meshlb cannot enforce, if any."""
+        return next((finding for finding in self.findings if finding.is_access_rule), None)

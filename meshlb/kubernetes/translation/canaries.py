@@ -1,8 +1,9 @@
-"""Translates the annotations of a canary into the routes that replace one route of its primary.
+"""Translates the annotations of a canary Ingress into routes that split traffic between two pools.
 
-The primary is the ordinary Ingress for the same path. Its route is copied, with its access rules,
-limits and headers; the canary only supplies other pods. As in ingress-nginx, a session's cookie
-decides first, then `canary-by-header`, `canary-by-cookie` and `canary-weight`.
+The canary's primary is the ordinary Ingress for the same path. Each route to the primary's pool is
+copied, with its access rules, limits and headers; the canary only supplies other pods. As in
+ingress-nginx, a session's cookie decides first, then `canary-by-header`, `canary-by-cookie` and
+`canary-weight`.
 """
 
 import re
@@ -17,103 +18,124 @@ from meshlb.kubernetes.translation.objects import Finding, Options, fault_of
 from meshlb.model import WEIGHT_MAX
 
 TOTAL_MIN: Final = 100
-"""The least `canary-weight-total`; ingress-nginx uses it in place of a smaller one."""
+"""The smallest `canary-weight-total`; ingress-nginx uses it in place of a smaller value."""
 
 ROUNDING_MAX: Final = Fraction(1, 100)
-"""The relative error by which a canary's share may be rounded without a note."""
+"""The relative error by which a canary's share may be rounded without a warning."""
 
 _ALWAYS: Final = "^always$"
 _NEVER: Final = "^never$"
 
 
 class Choice(NamedTuple):
-    """A condition by which clients choose their version."""
+    """A header or cookie condition that sends a request to the canary, or else to the primary."""
 
     condition: Options
     is_for_canary: bool
 
 
 class Canary(NamedTuple):
-    """What a canary asks for.
+    """The rules by which a canary Ingress gets traffic.
 
     Attributes:
-        share: its part of the new sessions for which no choice applies.
+        choices: the header and cookie conditions, in the order in which they are tried.
+        share: the canary's fraction of the new sessions that meet none of these conditions.
     """
 
     choices: tuple[Choice, ...]
     share: Fraction
 
-    def routes(self, route: Options, pool: str, *, has_keys: bool) -> Iterator[Options]:
-        """Yield the routes that replace `route`, in order.
+    def routes(self, route: Options, canary_pool: str, *, has_keys: bool) -> Iterator[Options]:
+        """Yield the routes that replace `route`, a route to the primary's pool, in order.
 
         Args:
-            pool: the canary's pool.
-            has_keys: sessions have another key than a load-balancer cookie. A choice outranks
-                these, because a tester cannot get rid of them.
+            has_keys: whether sessions are identified by something other than the load balancer's
+                cookie, such as the client's address. A tester cannot get rid of such a session,
+                so the header and cookie conditions then take precedence over it.
         """
-        primary = route["pool"]
-        rest = {option: value for option, value in route.items() if option != "pool"}
+        primary_pool = route["pool"]
+        common = {option: value for option, value in route.items() if option != "pool"}
         for condition, is_for_canary in self.choices:
-            chosen: Options = {"split": _split(primary, pool, Fraction(is_for_canary))}
+            # A split of 100 % to 0 % steers only new sessions; existing ones keep their pool.
+            target: Options = {"split": _split(primary_pool, canary_pool, Fraction(is_for_canary))}
             if has_keys:
-                chosen = {"pool": pool if is_for_canary else primary}
-            yield {**rest, "also": [*rest.get("also", ()), condition], **chosen}
-        yield {**rest, "split": _split(primary, pool, self.share)}
+                target = {"pool": canary_pool if is_for_canary else primary_pool}
+            yield {**common, "also": [*common.get("also", ()), condition], **target}
+        yield {**common, "split": _split(primary_pool, canary_pool, self.share)}
 
 
-def _split(primary: str, canary: str, share: Fraction) -> Options:
-    """Return the weights for a share. The primary always stands in for a canary without pods."""
+def _split(primary_pool: str, canary_pool: str, share: Fraction) -> Options:
+    """Return the weights that give the canary `share`, as percentages if these are whole.
+
+    A primary with weight 0 becomes the backup, so that it stands in for a canary without pods.
+    """
     percent = share * 100
-    part, total = (percent.numerator, 100) if percent.denominator == 1 else share.as_integer_ratio()
-    return {primary: total - part or BACKUP, canary: part}
+    if percent.denominator == 1:
+        canary_weight, total = percent.numerator, 100
+    else:
+        canary_weight, total = share.as_integer_ratio()
+    return {primary_pool: (total - canary_weight) or BACKUP, canary_pool: canary_weight}
 
 
 def canary_of(asked: Annotations) -> Canary:
-    """Return what an object with `canary` asks for. An invalid annotation is noted and ignored."""
+    """Parse the annotations of a canary Ingress. An invalid one is reported and ignored."""
     if asked.text("affinity-canary-behavior") == "legacy":
         asked.note("affinity-canary-behavior", "sessions stay with the canary too")
     return Canary((*_by_header(asked), *_by_cookie(asked)), _share(asked))
 
 
 def _share(asked: Annotations) -> Fraction:
+    """Return the canary's share of new sessions, rounded to weights that a split accepts."""
     total = max(asked.number("canary-weight-total") or 0, TOTAL_MIN)
     exact = Fraction(min(asked.number("canary-weight") or 0, total), total)
     if not 0 < exact < 1:
         return exact
-    least = Fraction(1, WEIGHT_MAX)
-    share = min(max(exact.limit_denominator(WEIGHT_MAX), least), 1 - least)
+    # Rounding must not turn a small share into 0, or a large one into 1.
+    smallest = Fraction(1, WEIGHT_MAX)
+    share = min(max(exact.limit_denominator(WEIGHT_MAX), smallest), 1 - smallest)
     if abs(share - exact) > min(exact, 1 - exact) * ROUNDING_MAX:
         asked.note("canary-weight", f"is too fine, so the canary gets {share} of the new sessions")
     return share
 
 
 def _by_header(asked: Annotations) -> tuple[Choice, ...]:
+    """Return the conditions for `canary-by-header`; a value takes precedence over a pattern."""
     if value := asked.text("canary-by-header-value"):
-        subject = "canary-by-header-value"
-        wanted = {f"^{re.escape(value)}$": True}
+        annotation = "canary-by-header-value"
+        is_canary_by_regex = {f"^{re.escape(value)}$": True}
     elif pattern := asked.text("canary-by-header-pattern"):
-        subject = "canary-by-header-pattern"
-        wanted = {pattern: True}
+        annotation = "canary-by-header-pattern"
+        is_canary_by_regex = {pattern: True}
     else:
-        subject = "canary-by-header"
-        wanted = {_ALWAYS: True, _NEVER: False}
-    return _choices(asked, subject, "header_regex", asked.text("canary-by-header"), wanted)
+        annotation = "canary-by-header"
+        is_canary_by_regex = {_ALWAYS: True, _NEVER: False}
+    return _choices(
+        asked, annotation, "header_regex", asked.text("canary-by-header"), is_canary_by_regex
+    )
 
 
 def _by_cookie(asked: Annotations) -> tuple[Choice, ...]:
     name = asked.text("canary-by-cookie")
-    wanted = {_ALWAYS: True, _NEVER: False}
-    return _choices(asked, "canary-by-cookie", "cookie_regex", name, wanted)
+    is_canary_by_regex = {_ALWAYS: True, _NEVER: False}
+    return _choices(asked, "canary-by-cookie", "cookie_regex", name, is_canary_by_regex)
 
 
 def _choices(
-    asked: Annotations, subject: str, option: str, name: str, wanted: dict[str, bool]
+    asked: Annotations, annotation: str, option: str, name: str, is_canary_by_regex: dict[str, bool]
 ) -> tuple[Choice, ...]:
-    """Return a choice for each expression that the header or cookie `name` may match."""
+    """Return a condition for each regular expression that the header or cookie `name` may match.
+
+    Args:
+        annotation: the annotation to warn about if an expression is invalid.
+        option: the option of a route that tests the header or cookie.
+        is_canary_by_regex: for each expression, whether a match selects the canary or the primary.
+    """
     if not name:
         return ()
-    for expression in wanted:
+    for expression in is_canary_by_regex:
         if fault := fault_of(RouteSettings, option, {name: expression}):
-            asked.add(Finding(subject, f"{fault}; ignored", asked.text(subject)))
+            asked.add(Finding(annotation, f"{fault}; ignored", asked.text(annotation)))
             return ()
-    return tuple(Choice({option: {name: each}}, wanted[each]) for each in wanted)
+    return tuple(
+        Choice({option: {name: regex}}, is_canary_by_regex[regex]) for regex in is_canary_by_regex
+    )

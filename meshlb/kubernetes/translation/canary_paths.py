@@ -1,7 +1,7 @@
 """Pairs each canary Ingress with the paths whose traffic it shares; `canaries` builds the split.
 
 Suppose the Ingress `shop` sends `/` and `/cart` to the Service `v1`, and a canary sends `/` to
-`v2`. If namespace, host, path and `pathType` agree, `shop` is the canary's *primary*, and `v2` gets
+`v2`. If namespace, host, path and `pathType` agree, `shop` is the canary's primary, and `v2` gets
 a share at every path of that host that leads to `v1`, including `/cart`.
 
 A canary without pods gets no traffic. The smallest share is 0.1 %. After a promotion, a session
@@ -22,31 +22,44 @@ from meshlb.kubernetes.translation.objects import (
 
 def add_canaries(host: Host) -> None:
     """Attach each canary to its primary's paths; reject a canary that has no usable path."""
-    served = [e for e in host.locations if "pool" in e.target and e.owner.rejected is None]
-    by_path = {(each.path.text, each.path.kind == EXACT): each for each in reversed(served)}
-    by_service: dict[object, list[Location]] = {}
-    for each in served if host.canaries else ():
-        by_service.setdefault(each.service, []).append(each)
-    taken: dict[object, Name] = {}
+    served = [
+        location
+        for location in host.locations
+        if "pool" in location.target and location.owner.rejected is None
+    ]
+    # Reversed, so that of two locations with the same key, the one that is tried first wins.
+    location_by_path = {
+        (location.path.text, location.path.kind == EXACT): location for location in reversed(served)
+    }
+    locations_by_service: dict[object, list[Location]] = {}
+    if host.canaries:
+        for location in served:
+            locations_by_service.setdefault(location.service, []).append(location)
+
+    canary_by_service: dict[object, Name] = {}
     for canary in host.canaries:
-        canary_settings = canary_of(canary.annotations)
+        rules = canary_of(canary.annotations)
         paths = canary.paths
-        unused = []
-        if not paths and (default := canary.ingress.spec.get("defaultBackend")):
-            paths = [IngressPath("/", PREFIX, default)]
+        path_findings = []
+        if not paths and (default_backend := canary.ingress.spec.get("defaultBackend")):
+            paths = [IngressPath("/", PREFIX, default_backend)]
+
         for path in paths:
-            primary = by_path.get((path.text, path.kind == EXACT))
-            fault = _fault_of_canary(host, canary, path, primary, taken)
-            # Argo Rollouts and Flagger also copy the paths of other Services.
+            primary = location_by_path.get((path.text, path.kind == EXACT))
+            fault = _fault_of_canary(host, canary, path, primary, canary_by_service)
+            # Argo Rollouts and Flagger also copy the primary's paths to other Services into the
+            # canary. Such a path has the same Service in both, so there is nothing to split.
             is_copy = primary is None or service_of(path) == service_of(primary.path)
-            if primary and not (fault or is_copy or primary.service in taken):
-                taken[primary.service] = canary.name
-                fault = _merge(host, canary, canary_settings, path, by_service[primary.service])
+            if primary and not (fault or is_copy or primary.service in canary_by_service):
+                canary_by_service[primary.service] = canary.name
+                fault = _merge(host, canary, rules, path, locations_by_service[primary.service])
             if fault:
-                unused.append(Finding(f"path {path.text}", f"{fault}; the canary is left out"))
-                canary.annotations.add(unused[-1])
-        if unused and len(unused) == len(paths):
-            host.draft.rejected[canary.name] = unused[0]
+                finding = Finding(f"path {path.text}", f"{fault}; the canary is left out")
+                path_findings.append(finding)
+                canary.annotations.add(finding)
+
+        if path_findings and len(path_findings) == len(paths):
+            host.draft.rejected[canary.name] = path_findings[0]
         host.draft.findings[canary.name] = canary.annotations.findings
 
 
@@ -55,17 +68,17 @@ def _fault_of_canary(
     canary: HostObject,
     path: IngressPath,
     primary: Location | None,
-    taken: Mapping[object, Name],
+    canary_by_service: Mapping[object, Name],
 ) -> str:
-    """Return why a canary cannot join `primary`; `taken` has the canary of each Service."""
+    """Return why a canary's `path` cannot share the traffic of `primary`; empty if it can."""
     if primary is None:
         return "expected another object that serves this path, with the same pathType"
     if primary.owner.name.namespace != canary.name.namespace:
         return f"belongs to {primary.owner.name}, in another namespace"
     if service_of(path) == service_of(primary.path):
-        return ""
-    if (first := taken.get(primary.service, canary.name)) != canary.name:
-        return f"already has the canary {first}"
+        return ""  # A mere copy of the primary's path is no fault; the caller skips it.
+    if (older_canary := canary_by_service.get(primary.service, canary.name)) != canary.name:
+        return f"already has the canary {older_canary}"
     if host.draft.passthrough:
         return "has `ssl-passthrough`"
     return "" if service_of(path) else "expected a Service"
@@ -74,23 +87,28 @@ def _fault_of_canary(
 def _merge(
     host: Host,
     canary: HostObject,
-    canary_settings: Canary,
+    rules: Canary,
     path: IngressPath,
     primaries: Sequence[Location],
 ) -> str:
-    """Let the Service at `path` be the canary of `primaries`; return the fault, if any."""
-    key = service_of(path)
-    pools = dict[Name, str]()
-    assert key is not None
-    for each in primaries:
-        if (owner := each.owner).name not in pools:
+    """Make the Service at `path` the canary of `primaries`; return an error message, or ""."""
+    service_port = service_of(path)
+    canary_pool_by_owner = dict[Name, str]()
+    assert service_port is not None
+    for location in primaries:
+        owner = location.owner
+        if owner.name not in canary_pool_by_owner:
             try:
-                options = owner.pool_at(each.path)
-                pools[owner.name] = host.surroundings.service_pool(canary.ingress, *key, options)
+                # The canary's pool has the options of the primary's pool, and only other pods.
+                options = owner.pool_at(location.path)
+                canary_pool_by_owner[owner.name] = host.surroundings.service_pool(
+                    canary.ingress, *service_port, options
+                )
             except RejectedError as error:
                 return str(error)
-        if pools[owner.name] != each.target["pool"]:
-            each.canary = canary_settings, pools[owner.name]
+        if canary_pool_by_owner[owner.name] != location.target["pool"]:
+            location.canary = rules, canary_pool_by_owner[owner.name]
+
     for name in canary.annotations.differing(primaries[0].owner.annotations):
         if "canary" not in name:
             canary.annotations.note(name, f"a canary has the settings of {primaries[0].owner.name}")

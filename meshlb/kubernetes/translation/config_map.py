@@ -1,7 +1,7 @@
 """Reads the ConfigMap of ingress-nginx: defaults of annotations, and global access rules.
 
-Each key is applied, not needed, or reported in a note. An access rule that meshlb cannot enforce,
-such as `block-user-agents`, causes all Ingress objects to be rejected.
+Each key is applied, not needed, or ignored with a warning. An access rule that meshlb cannot
+enforce, such as `block-user-agents`, causes all Ingress objects to be rejected.
 """
 
 from collections.abc import Mapping
@@ -13,6 +13,7 @@ from meshlb.kubernetes.translation.objects import Finding, may_refuse
 from meshlb.records import dataclass
 
 CHALLENGES: Final = "/.well-known/acme-challenge"
+"""The path prefix that is exempt from logins and redirects to HTTPS by default."""
 
 _EFFECTS: Final = {
     """whitelist-source-range denylist-source-range ssl-redirect force-ssl-redirect
@@ -30,6 +31,7 @@ _EFFECTS: Final = {
     """hsts hsts-max-age hsts-include-subdomains hsts-preload hide-headers
     generate-request-id""": "headers",
 }
+"""The source of `APPLIED`. Each key is a list of ConfigMap keys, separated by white space."""
 APPLIED: Final = {key: effect for keys, effect in _EFFECTS.items() for key in keys.split()}
 """The keys that are applied, with their effects for docs/annotations.md."""
 
@@ -64,13 +66,14 @@ OPTIONS: Final = {
     "allow-snippet-annotations": "`kubernetes.allow_snippets`",
     "worker-processes": "`node.workers`",
 }
-"""The keys whose counterparts are options of the node's own file."""
+"""The keys that are ignored, each with the option to use instead in the node's configuration file.
+"""
 
 _ON_IN_MESHLB: Final = (
     *("use-http2", "keep-alive", "upstream-keepalive-connections", "enable-underscores-in-headers"),
     *("ssl-session-cache", "ssl-session-tickets", "allow-backend-server-header"),
 )
-"""Features that meshlb has on, so that a key which turns one off needs a note too."""
+"""The keys for features that are on in meshlb, so that turning one off deserves a warning too."""
 
 _OFF: Final = ("false", "off", "0")
 
@@ -80,10 +83,11 @@ class ControllerConfig:
     """The settings of the whole controller; without a ConfigMap, the defaults of ingress-nginx.
 
     Attributes:
-        values: the keys that are applied. Those named like an annotation are its default.
-        notes: the keys that have no effect.
-        fault: why all objects are rejected; empty if they are not.
-        is_read: there is a ConfigMap.
+        values: the keys that are applied, with their values. A key with the name of an annotation
+            sets that annotation's default.
+        notes: the warnings about keys that have no effect.
+        fault: why all Ingresses are rejected; empty if they are not.
+        is_read: whether these settings come from a ConfigMap.
     """
 
     values: Mapping[str, str] = field(default_factory=dict)
@@ -92,25 +96,26 @@ class ControllerConfig:
     is_read: bool = False
 
     @classmethod
-    def of(cls, keys: Mapping[str, str] | None) -> "ControllerConfig":
-        """Return the settings in the `data` of a ConfigMap; None: it does not exist."""
-        if keys is None:
+    def of(cls, entries: Mapping[str, str] | None) -> "ControllerConfig":
+        """Parse the `data` of a ConfigMap; None means that the configured ConfigMap is missing."""
+        if entries is None:
             return cls(fault="it does not exist, and may restrict access; create it, even if empty")
-        values = {key: keys[key].strip() for key in APPLIED if key in keys}
-        findings = [found for each in keys.items() if (found := _finding_of(*each))]
-        access_rule = next((str(each) for each in findings if each.is_access_rule), "")
-        return cls(values, tuple(map(str, findings)), access_rule, is_read=True)
+        values = {key: entries[key].strip() for key in APPLIED if key in entries}
+        findings = [finding for entry in entries.items() if (finding := _finding_of(*entry))]
+        fault = next((str(finding) for finding in findings if finding.is_access_rule), "")
+        return cls(values, tuple(map(str, findings)), fault, is_read=True)
 
     def listed(self, key: str, default: str = "") -> tuple[str, ...]:
-        """Return the items of a key that is a list."""
+        """Return the items of a key whose value is a comma-separated list."""
         return tuple(filter(None, map(str.strip, self.values.get(key, default).split(","))))
 
     def flag(self, key: str, *, default: bool) -> bool:
-        """Return the value of a key that is true or false."""
+        """Return the value of a boolean key, or `default` if it is missing or empty."""
         return self.values[key].lower() not in _OFF if self.values.get(key) else default
 
 
 def _finding_of(key: str, value: str) -> Finding | None:
+    """Return the warning for a key of the ConfigMap; None if it is applied or harmless."""
     text = value.strip().lower()
     if key in APPLIED or not text or (text in _OFF and key not in _ON_IN_MESHLB):
         return None
@@ -118,6 +123,7 @@ def _finding_of(key: str, value: str) -> Finding | None:
         return Finding(key, "meshlb cannot enforce it; remove it", is_access_rule=True)
     if key in OPTIONS:
         return Finding(key, f"has no effect here; use {OPTIONS[key]}")
+    # Many keys are named like an annotation, and are harmless in the same cases.
     rule = TABLE.get(key.removeprefix("global-"))
     if rule is not None and (rule.treatment is Treatment.NOT_NEEDED or text in rule.harmless):
         return None

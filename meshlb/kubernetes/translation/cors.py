@@ -12,7 +12,7 @@ WORDS_MAX: Final = 256
 """The most origins, methods or header names in one annotation. Further ones are left out."""
 
 MAX_AGE_S: Final = 1_728_000
-"""The default of ingress-nginx."""
+"""The default of `cors-max-age` in ingress-nginx."""
 
 _LISTS: Final = (
     ("origins", "cors-allow-origin", ANY_ORIGIN),
@@ -25,38 +25,39 @@ _LISTS: Final = (
     ),
     ("expose", "cors-expose-headers", ""),
 )
-"""The options that are lists, each with its annotation and the default of ingress-nginx."""
+"""The CORS options that are lists, as (meshlb's option, annotation, default of ingress-nginx)."""
 
 
 def cors_of(asked: Annotations) -> Options:
-    """Return the options for CORS; empty if the object allows no other site.
+    """Return the route options for CORS; empty if it is off, or if no valid origin is allowed.
 
     An invalid origin is left out. ingress-nginx would allow all origins in its place.
     """
     if not asked.flag("enable-cors"):
         return {}
     cors: Options = {
-        option: words
-        for option, name, default in _LISTS
-        if (words := _words(asked, name, option, default))
+        option: values
+        for option, annotation, default in _LISTS
+        if (values := _words(asked, annotation, option, default))
     }
-    seconds = asked.number("cors-max-age")
-    most_s = kind_of(RouteSettings, "cors.max_age").between[1]
-    cors["max_age"] = show_duration(min(MAX_AGE_S if seconds is None else seconds, most_s))
+    max_age_s = asked.number("cors-max-age")
+    limit_s = kind_of(RouteSettings, "cors.max_age").between[1]
+    cors["max_age"] = show_duration(min(MAX_AGE_S if max_age_s is None else max_age_s, limit_s))
     cors["credentials"] = asked.flag("cors-allow-credentials", default=True)
     return {"cors": cors} if "origins" in cors else {}
 
 
 def _words(asked: Annotations, name: str, option: str, default: str) -> list[str]:
-    words = (asked.text(name) or default).replace(",", " ").split()
-    if len(words) > WORDS_MAX:
+    """Return the items of a list annotation that are valid for `cors.<option>`; warn of others."""
+    values = (asked.text(name) or default).replace(",", " ").split()
+    if len(values) > WORDS_MAX:
         asked.add(Finding(name, f"expected at most {WORDS_MAX} values; the others are left out"))
     valid = []
-    for word in words[:WORDS_MAX]:
-        if "**" in word:  # It would allow more origins than in ingress-nginx.
-            asked.add(Finding(name, "expected at most one `*`; left out", word))
-        elif fault := fault_of(RouteSettings, f"cors.{option}", word):
-            asked.add(Finding(name, f"{fault}; left out", word))
+    for value in values[:WORDS_MAX]:
+        if "**" in value:  # It would allow more origins than in ingress-nginx.
+            asked.add(Finding(name, "expected at most one `*`; left out", value))
+        elif fault := fault_of(RouteSettings, f"cors.{option}", value):
+            asked.add(Finding(name, f"{fault}; left out", value))
         else:
-            valid.append(word)
+            valid.append(value)
     return valid

@@ -1,4 +1,7 @@
-"""The working state that the steps of `host.translate_host` share: objects, paths and routes."""
+"""The working state that the steps of `host.translate_host` share: Ingresses, paths and routes.
+
+An Ingress that cannot be translated safely is rejected: it keeps its paths, but they answer 503.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -27,6 +30,7 @@ from meshlb.kubernetes.translation.pools import pool_of
 from meshlb.records import dataclass
 
 CLOSED: Final = {"refuse": 503}
+"""The action of a route for a path that cannot be served."""
 _ACCESS_RULES: Final = (
     *("auth-type", "auth-url"),
     *("allowlist-source-range", "whitelist-source-range", "denylist-source-range"),
@@ -34,7 +38,11 @@ _ACCESS_RULES: Final = (
 
 
 class RouteDraft(NamedTuple):
-    """The options of a route, and the object and the path that it comes from."""
+    """A route before validation, with the Ingress and the path that it comes from.
+
+    Attributes:
+        location: None if the route belongs to the whole host, and not to one location.
+    """
 
     owner: Name
     path: str
@@ -44,16 +52,17 @@ class RouteDraft(NamedTuple):
 
 @dataclass(slots=True)
 class HostDraft:
-    """The translation of one host, before the schema has read it.
+    """The result of translating one host, before it is validated against the schema.
 
     Attributes:
         plain: the routes for clients without TLS, in order; they include those of aliases.
         secure: the routes for clients with TLS.
-        has_tls: an object asks for TLS.
-        passthrough: the pool to which TLS is passed through; empty: it ends at the nodes.
-        client_check: the options for its handshakes; None: no object has any.
-        rejected: why objects are not served.
-        findings: what is not served of each object.
+        has_tls: whether an Ingress lists the host in its `tls`, or has a certificate for it there.
+        passthrough: the pool to which TLS is passed through; empty if the nodes terminate TLS.
+        client_check: the TLS options for verifying client certificates; None if no Ingress has
+            any in force.
+        rejected: the reason for each Ingress that is rejected.
+        findings: for each Ingress, the warnings about its parts that are not applied.
     """
 
     plain: list[RouteDraft] = field(default_factory=list)
@@ -66,12 +75,17 @@ class HostDraft:
 
 
 class HostObject:
-    """An Ingress while it is translated.
+    """The state of one Ingress while one of its hosts is translated.
 
     Attributes:
-        snippets: the routes of its snippets, by annotation.
-        inherited: the affinity that it gets from other objects, by Service and port.
-        is_unplaced: it is rejected and some paths have no route, so unmatched requests get 503.
+        ingress: the input, which is the part of the Ingress for this host.
+        rejected: why the Ingress is rejected, so that its paths answer 503; None if it is not.
+        service: the external service that authenticates its clients (`auth-url`), if any.
+        snippets: the routes that its raw nginx snippets translate to, by annotation name.
+        inherited: the options for sticky sessions that it inherits from other Ingresses, by
+            Service and port.
+        is_unplaced: whether it is rejected and some of its paths could not be given a route. The
+            host then answers 503 to requests that match no route.
     """
 
     def __init__(
@@ -96,26 +110,26 @@ class HostObject:
         self._is_reviewed = is_reviewed
         self._uses_regex = asked.flag("use-regex")
 
-    def rewrites(self, text: str) -> bool:
-        """Return whether the object rewrites the requests for a path."""
-        return self.annotations.text("rewrite-target") not in ("", text)
+    def rewrites(self, path_text: str) -> bool:
+        """Return whether the Ingress has a `rewrite-target` that differs from the given path."""
+        return self.annotations.text("rewrite-target") not in ("", path_text)
 
-    def wants_expression(self, text: str) -> bool:
-        """Return whether the object asks for a path to be a regular expression."""
-        return self._uses_regex or self.rewrites(text)
+    def wants_expression(self, path_text: str) -> bool:
+        """Return whether the Ingress asks for the given path to be a regular expression."""
+        return self._uses_regex or self.rewrites(path_text)
 
     @cached_property
     def pool(self) -> Options:
-        """The options of its pools."""
+        """The options for the pools of this Ingress; reading them may raise `RejectedError`."""
         return pool_of(self.annotations, is_reviewed=self._is_reviewed)
 
     def pool_at(self, path: IngressPath) -> Options:
-        """Return the options of the pool for one of its paths."""
+        """Return the options for the pool at one of its paths, with any inherited affinity."""
         return self.pool | self.inherited.get(service_of(path), {})
 
     @cached_property
     def restricts_access(self) -> bool:
-        """Whether ingress-nginx refuses some clients at its paths."""
+        """Whether ingress-nginx would refuse some clients at the paths of this Ingress."""
         return bool(
             any(map(self.annotations.text, _ACCESS_RULES))
             or may_refuse(self.annotations.text("configuration-snippet"))
@@ -125,17 +139,20 @@ class HostObject:
 
     @cached_property
     def restricts_host(self) -> bool:
-        """Whether ingress-nginx applies a restriction of this object to the whole host."""
-        text = self.annotations.text
-        return bool(text("auth-tls-secret") or may_refuse(text("server-snippet")))
+        """Whether this Ingress has an access rule that ingress-nginx applies to the whole host."""
+        value_of = self.annotations.text
+        return bool(value_of("auth-tls-secret") or may_refuse(value_of("server-snippet")))
 
 
 @dataclass(slots=True)
 class Location:
-    """A path, the options that match it, and those that say who answers.
+    """One path of an Ingress with its backend, like a `location` block of nginx.
 
     Attributes:
-        canary: what a canary of its Service asks for, and that canary's pool.
+        match: the route options that match the path; empty if it matches all paths.
+        target: the route options that say what answers: a pool, a redirect or a refusal. It is
+            empty if the whole Ingress redirects, or was rejected before the target was chosen.
+        canary: if its Service has a canary, the canary's rules and the name of its pool.
     """
 
     owner: HostObject
@@ -146,13 +163,18 @@ class Location:
 
     @property
     def service(self) -> object:
-        """(namespace, (Service, port)); for a sticky pool, a named port becomes its number."""
+        """A key that identifies the location's backend: (namespace, (Service, port)).
+
+        For a sticky pool, a named port is replaced by its number.
+        """
         owner = self.owner
-        key = service_of(self.path)
-        with suppress(RejectedError):  # An object that only redirects needs no valid pool.
-            if key is not None and "sticky" in owner.pool_at(self.path):
-                key = key[0], spellings_of(owner.ingress.services.get(key[0], {}), key[1])[0]
-        return owner.name.namespace, key
+        service_port = service_of(self.path)
+        with suppress(RejectedError):  # An Ingress that only redirects needs no valid pool.
+            if service_port is not None and "sticky" in owner.pool_at(self.path):
+                name, port = service_port
+                port_number = spellings_of(owner.ingress.services.get(name, {}), port)[0]
+                service_port = name, port_number
+        return owner.name.namespace, service_port
 
 
 @dataclass(slots=True)
@@ -160,12 +182,14 @@ class Host:
     """The state of one host's translation.
 
     Attributes:
-        name: empty for any host.
-        objects: those that are not canaries, the oldest one first.
-        passed_to: the object whose Service gets all TLS.
-        has_expressions: all paths are regular expressions.
-        locations: in the order in which nginx tries them.
-        certificates: what is demanded of its clients; None: no object asks for certificates.
+        name: the host name; empty for the catch-all host.
+        draft: the result so far.
+        objects: the host's Ingresses other than canaries, the oldest one first.
+        passed_to: the Ingress whose Service gets the host's TLS connections (`ssl-passthrough`).
+        has_expressions: whether all paths are regular expressions, because one Ingress asks for it.
+        aliases: the host's further names, from the `server-alias` of the Ingress `aliased_by`.
+        locations: the paths of all Ingresses, in the order in which nginx tries them.
+        certificates: the requirements for client certificates; None if there are none.
     """
 
     name: str
@@ -182,22 +206,29 @@ class Host:
     certificates: ClientCertificates | None = None
 
     def first_with(self, name: str) -> HostObject | None:
-        """Return the oldest object with an annotation for the whole host; others get a note."""
-        having = [each for each in self.objects if each.annotations.has(name)]
-        for each in having[1:]:
-            if each.annotations.text(name) != having[0].annotations.text(name):
-                each.annotations.add(Finding(name, f"that of {having[0].name} applies to the host"))
-        return having[0] if having else None
+        """Return the oldest Ingress that has the host-wide annotation `name`, if any.
+
+        Newer Ingresses with a different value get a warning.
+        """
+        annotated = [ingress for ingress in self.objects if ingress.annotations.has(name)]
+        for newer in annotated[1:]:
+            if newer.annotations.text(name) != annotated[0].annotations.text(name):
+                advice = f"that of {annotated[0].name} applies to the host"
+                newer.annotations.add(Finding(name, advice))
+        return annotated[0] if annotated else None
 
     def wants_https(self, owner: HostObject) -> bool:
-        """Return whether an object asks for a redirect from HTTP to HTTPS at this host."""
+        """Return whether an Ingress asks for a redirect from HTTP to HTTPS at this host."""
         return owner.policy.forces_https or (owner.policy.wants_https and self.draft.has_tls)
 
     def is_exempt(self, location: Location, key: str) -> bool:
-        """Return whether a location is among the paths that the ConfigMap lists under `key`."""
-        text = location.path.text
-        below = f"{text}/" if location.path.kind != EXACT else text
-        return below.startswith(self.config.listed(key, CHALLENGES))
+        """Return whether a location is below a path that the ConfigMap lists under `key`.
+
+        If the ConfigMap lacks that key, only the path for ACME challenges is exempt.
+        """
+        path_text = location.path.text
+        prefix = f"{path_text}/" if location.path.kind != EXACT else path_text
+        return prefix.startswith(self.config.listed(key, CHALLENGES))
 
 
 def service_of(path: IngressPath) -> tuple[str, str] | None:
@@ -209,19 +240,29 @@ def service_of(path: IngressPath) -> tuple[str, str] | None:
 
 
 def spellings_of(service: Mapping[str, Any], port: str) -> list[str]:
-    """Return the number, name and `targetPort` of a port, such as ["80", "http", "8080"]."""
+    """Return all ways to refer to a Service's port: its number, its name and its `targetPort`.
+
+    An example is ["80", "http", "8080"]. If the Service has no such port, return just `port`.
+    """
     ports = service.get("ports", ())
-    targets = service.get("targets", {})
-    numbers: dict[str, str] = {}
+    target_ports = service.get("targets", {})
+    number_by_spelling: dict[str, str] = {}
     for name, number in ports:
-        numbers |= dict.fromkeys(filter(None, (str(number), name)), str(number))
+        number_by_spelling |= dict.fromkeys(filter(None, (str(number), name)), str(number))
+    # A `targetPort` counts only if no port has the same number or name.
     for _, number in ports:
-        if target := targets.get(str(number)):
-            numbers.setdefault(str(target), str(number))
-    return [each for each, number in numbers.items() if number == numbers.get(port)] or [port]
+        if target_port := target_ports.get(str(number)):
+            number_by_spelling.setdefault(str(target_port), str(number))
+
+    spellings = [
+        spelling
+        for spelling, number in number_by_spelling.items()
+        if number == number_by_spelling.get(port)
+    ]
+    return spellings or [port]
 
 
 def services_in(spec: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the name and the port of the Service at each path of an object, and of its default."""
+    """Yield (Service name, port) for each path of an Ingress, and for its `defaultBackend`."""
     default = IngressPath("/", locations.PREFIX, spec.get("defaultBackend", {}))
     return filter(None, map(service_of, (*locations.paths_in(spec), default)))

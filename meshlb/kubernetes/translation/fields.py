@@ -1,9 +1,11 @@
-"""The header fields that ingress-nginx adds to all requests and responses of a listener.
+"""Adds the headers that ingress-nginx adds to all requests and responses of a listener.
 
 Pods get `X-Real-IP`, `X-Request-ID`, `X-Forwarded-Port`, `X-Forwarded-Scheme` and `X-Scheme`, and
-never `Proxy`; clients get HSTS. A listener's `headers` take precedence. A listener without TLS
-behind a trusted proxy sends neither the port nor the last two fields; pods read `X-Forwarded-Proto`
-there. Pods get a client's own `X-Request-ID`; the access log has it only from a trusted proxy.
+never `Proxy`; clients get HSTS. The listener's own `headers` option takes precedence.
+
+A listener without TLS behind a trusted proxy does not set `X-Forwarded-Port`, `X-Forwarded-Scheme`
+or `X-Scheme`; pods read `X-Forwarded-Proto` there. If a client sends its own `X-Request-ID`, pods
+get it, but the access log has it only if it comes from a trusted proxy.
 """
 
 from typing import Final
@@ -20,10 +22,11 @@ _ORIGINAL: Final = {"X-Original-Forwarded-For": "{client}", "X-Original-Forwarde
 
 
 def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = False) -> Options:
-    """Return the `headers` of a listener.
+    """Return the `headers` option that makes a listener add the headers of ingress-nginx.
 
     Args:
-        is_fronted: a proxy in front may have used another scheme and port than the listener.
+        is_fronted: whether the listener is behind another proxy, at which clients may have used
+            a different scheme and port.
     """
     added = {"X-Real-IP": "{client}"}
     removed = ["Proxy"]
@@ -31,7 +34,9 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
         added |= _ORIGINAL
     else:
         removed += _ORIGINAL
+
     if is_fronted and not has_tls:
+        # The proxy in front may have terminated TLS, so the client's scheme and port are unknown.
         headers: Options = {"set_request": added, "remove_request": [*removed, *_OF_THE_SCHEME]}
     else:
         added |= dict.fromkeys(_OF_THE_SCHEME, "https" if has_tls else "http")
@@ -39,37 +44,61 @@ def usual_fields(config: ControllerConfig, *, has_tls: bool, is_fronted: bool = 
         headers = {"set_request": added, "remove_request": [*removed]}
     if config.flag("generate-request-id", default=True):
         headers["default_request"] = {"X-Request-ID": "{request_id}"}
+
     if has_tls and config.flag("hsts", default=True):
-        age = config.values.get("hsts-max-age", "")
-        policy = f"max-age={age if age.isascii() and age.isdecimal() else 31536000}"
-        policy += "; includeSubDomains" * config.flag("hsts-include-subdomains", default=True)
-        policy += "; preload" * config.flag("hsts-preload", default=False)
-        headers["set_response"] = {"Strict-Transport-Security": policy}
+        max_age = config.values.get("hsts-max-age", "")
+        is_number = max_age.isascii() and max_age.isdecimal()
+        hsts = f"max-age={max_age if is_number else 31536000}"  # The default is one year.
+        if config.flag("hsts-include-subdomains", default=True):
+            hsts += "; includeSubDomains"
+        if config.flag("hsts-preload", default=False):
+            hsts += "; preload"
+        headers["set_response"] = {"Strict-Transport-Security": hsts}
+
     hidden = config.listed("hide-headers")
-    if names := [each for each in hidden if not fault_of(HeaderSettings, "remove_response", each)]:
-        headers["remove_response"] = names
+    valid_names = [name for name in hidden if not fault_of(HeaderSettings, "remove_response", name)]
+    if valid_names:
+        headers["remove_response"] = valid_names
     return headers
 
 
 def headers_of(
     listener: ListenerSettings, config: ControllerConfig, *, public_port: int | None = None
 ) -> HeaderSettings:
-    """Return the listener's `headers`, and the fields of ingress-nginx that these do not name."""
-    own = listener.headers
-    is_fronted = bool(listener.trusted_proxies or listener.proxy_protocol)
-    usual = usual_fields(config, has_tls=listener.tls is not None, is_fronted=is_fronted)
-    if public_port and "X-Forwarded-Port" in usual["set_request"]:
-        usual["set_request"]["X-Forwarded-Port"] = str(public_port)
-    usual["default_response"] = {"Server": "meshlb"}
+    """Return the listener's `headers` option, extended by the headers of ingress-nginx.
+
+    A header that the listener itself sets, adds or removes is left as configured.
+
+    Args:
+        public_port: the port that clients connect to, for `X-Forwarded-Port`; None: 80 or 443.
+    """
+    configured = listener.headers
+    is_behind_proxy = bool(listener.trusted_proxies or listener.proxy_protocol)
+    defaults = usual_fields(config, has_tls=listener.tls is not None, is_fronted=is_behind_proxy)
+    if public_port and "X-Forwarded-Port" in defaults["set_request"]:
+        defaults["set_request"]["X-Forwarded-Port"] = str(public_port)
+    defaults["default_response"] = {"Server": "meshlb"}
+
     changes: Options = {}
     for side in ("request", "response"):
-        removed = getattr(own, f"remove_{side}")
+        removed = getattr(configured, f"remove_{side}")
         options = [f"{action}_{side}" for action in ("set", "add", "default")]
-        named = {name.lower() for option in options for name, _ in getattr(own, option)}
-        named.update(name.lower() for name in removed)
-        for option in usual.keys() & options:
-            further = (each for each in usual[option].items() if each[0].lower() not in named)
-            changes[option] = HeaderFields((*getattr(own, option), *further))
-        unnamed = (each for each in usual.get(f"remove_{side}", ()) if each.lower() not in named)
-        changes[f"remove_{side}"] = (*removed, *unnamed)
-    return own.model_copy(update=changes)
+        configured_names = {
+            name.lower() for option in options for name, _ in getattr(configured, option)
+        }
+        configured_names.update(name.lower() for name in removed)
+
+        for option in defaults.keys() & options:
+            extra_headers = (
+                header
+                for header in defaults[option].items()
+                if header[0].lower() not in configured_names
+            )
+            changes[option] = HeaderFields((*getattr(configured, option), *extra_headers))
+        extra_removals = (
+            name
+            for name in defaults.get(f"remove_{side}", ())
+            if name.lower() not in configured_names
+        )
+        changes[f"remove_{side}"] = (*removed, *extra_removals)
+    return configured.model_copy(update=changes)

@@ -1,9 +1,12 @@
-"""Applies the access rules of a host to the paths that a `configuration-snippet` rewrites.
+"""Keeps a `rewrite` in a `configuration-snippet` from bypassing the access rules of other paths.
 
-After a `rewrite` without `break`, nginx searches all locations of the host again, whereas a request
-takes only one route. So if `/old/` becomes `/`, a refusal of `/metrics` is repeated for
-`/old/metrics`. If such paths cannot be determined exactly, the object gets a finding. So it does
-for the rules of another namespace, which must not close this object's paths.
+After a `rewrite` without `break`, nginx searches all locations of the host again, and applies the
+access rules of the new path. In meshlb, a request takes only one route. So those rules are copied
+to the old path: if `/old/` is rewritten to `/`, a refusal of `/metrics` is repeated for
+`/old/metrics`.
+
+If the old paths cannot be determined exactly, the Ingress gets a warning instead. It also gets only
+a warning for the rules of another namespace, which must not be able to block this Ingress's paths.
 """
 
 import re
@@ -18,12 +21,18 @@ from meshlb.kubernetes.translation.locations import matches
 from meshlb.kubernetes.translation.objects import Finding, Options, fault_of
 
 COMPARISONS_MAX: Final = 1_024
-"""The most pairs of a rewriting route and any route of its host. Beyond them, only findings."""
+"""The most pairs of a rewriting route and any route of its host that are compared. If there are
+more, no rule is copied, and the rewrites get a warning.
+"""
 
 EXCEPTIONS_MAX: Final = 8
-"""The most open paths below a repeated rule. With more, only a finding."""
+"""The most exceptions of a copied rule, for paths that earlier routes serve. If there are more, the
+rule is not copied, and the rewrite gets a warning.
+"""
 
 _PREFIXES: Final = re.compile(r"\^(/(?:[\w-]+/)*)\(\.\*\)\$? (/(?:[\w-]+/)*)\$1", re.ASCII)
+"""Matches a rewrite that only replaces a prefix, such as `^/old/(.*) /new/$1`, and captures both.
+"""
 _LOGINS: Final = ("auth", "users_file")
 _BYPASSES: Final = (
     "clients may bypass the access rules of this host's other paths, which meshlb does not apply "
@@ -32,134 +41,189 @@ _BYPASSES: Final = (
 
 
 def reject_unconfined(host: Host) -> None:
-    """Reject objects with a lost rule, if a rewrite may lead to rules outside its own snippet."""
-    if not any(each.annotations.confined for each in host.objects):
+    """Reject Ingresses with an unenforceable access rule, if a rewrite might get around it.
+
+    If such a rule applies only to certain paths, it is normally enough to refuse those paths. That
+    is not relied on if an Ingress has a rewrite that may lead to rules outside its own snippet.
+    """
+    if not any(ingress.annotations.confined for ingress in host.objects):
         return
-    # Only the first `server-snippet` of a host is applied, so a later one closes no path.
-    for later in [each for each in host.objects if snippets.SERVER in each.snippets][1:]:
+    # Only the first `server-snippet` of a host is applied, so a later one refuses no path.
+    for later in [ingress for ingress in host.objects if snippets.SERVER in ingress.snippets][1:]:
         later.rejected = later.rejected or later.annotations.confined
+
     restricted = [
-        e for e in host.objects if e.restricts_access or e.rejected or e.annotations.confined
+        ingress
+        for ingress in host.objects
+        if ingress.restricts_access or ingress.rejected or ingress.annotations.confined
     ]
-    server = [route for e in host.objects for route in e.snippets.get(snippets.SERVER, ())]
-    has_rules = any(route.keys() & {"refuse", *_LOGINS} for route in server)
-    if any(_rewrites(e) and (has_rules or {*restricted} - {e}) for e in host.objects):
-        for each in restricted:
-            each.rejected = each.rejected or each.annotations.confined
+    server_routes = [
+        route for ingress in host.objects for route in ingress.snippets.get(snippets.SERVER, ())
+    ]
+    has_server_rules = any(route.keys() & {"refuse", *_LOGINS} for route in server_routes)
+    may_reach_other_rules = any(
+        _rewrites(ingress) and (has_server_rules or {*restricted} - {ingress})
+        for ingress in host.objects
+    )
+    if may_reach_other_rules:
+        for ingress in restricted:
+            ingress.rejected = ingress.rejected or ingress.annotations.confined
 
 
-def add_refusals(host: Host, steps: Sequence[list[RouteDraft]]) -> None:
-    """Insert refusals before the rewriting routes in `steps`, which are all routes of the host."""
-    rewrites = {each: _rewrites(each) for each in host.objects}
-    routes = [route for step in steps for route in step]
-    moving = [
-        (step, route, route.location.owner)
-        for step in steps
-        for route in step
-        if route.location and rewrites[route.location.owner]
-        if route.options.keys() & {"rewrite", "strip_prefix"} - route.location.target.keys()
+def add_refusals(host: Host, route_groups: Sequence[list[RouteDraft]]) -> None:
+    """Insert, before each route that rewrites paths, copies of the access rules that it bypasses.
+
+    `route_groups` has all routes of the host, in order. Its lists are changed in place.
+    """
+    rewrites_by_owner = {ingress: _rewrites(ingress) for ingress in host.objects}
+    all_routes = [route for group in route_groups for route in group]
+    rewriting_routes = [
+        (group, route, route.location.owner)
+        for group in route_groups
+        for route in group
+        if route.location and rewrites_by_owner[route.location.owner]
+        # A rewrite in the location's target does not come from its `configuration-snippet`.
+        if route.options.keys() & ({"rewrite", "strip_prefix"} - route.location.target.keys())
     ]
-    for step, route, owner in moving:
-        found: list[Options | None] = [None]
-        if len(moving) * len(routes) <= COMPARISONS_MAX:
-            found = [*_refusals(host, route.options, owner, rewrites[owner], routes)]
-        if None in found:
+
+    for group, route, owner in rewriting_routes:
+        copies: list[Options | None] = [None]  # None stands for a rule that cannot be copied.
+        if len(rewriting_routes) * len(all_routes) <= COMPARISONS_MAX:
+            copies = [*_refusals(host, route.options, owner, rewrites_by_owner[owner], all_routes)]
+        if None in copies:
             owner.annotations.add(Finding(snippets.LOCATION, f"rewrite: {_BYPASSES}"))
-        for options in filter(None, found):
-            step.insert(step.index(route), route._replace(options=options))
+        for options in filter(None, copies):
+            group.insert(group.index(route), route._replace(options=options))
 
 
 def _rewrites(owner: HostObject) -> list[Directive]:
-    """Return the rewrites of an object after which nginx searches the locations again."""
+    """Return the rewrites of an Ingress after which nginx searches the locations again."""
     if snippets.LOCATION not in owner.snippets:
         return []
-    lines = [*snippets.directives_in(owner.annotations.text(snippets.LOCATION))]
-    has_break = any(each.name == "break" for each in lines)
-    flags = [("last",)] if has_break else [("last",), ()]
-    for each in lines:
-        lines += each.block or ()
-    return [each for each in lines if each.name == "rewrite" and each.words[2:] in flags]
+    directives = [*snippets.directives_in(owner.annotations.text(snippets.LOCATION))]
+    # A rewrite without a flag starts a new search too, unless a `break` directive prevents that.
+    has_break = any(directive.name == "break" for directive in directives)
+    searching_flags = [("last",)] if has_break else [("last",), ()]
+
+    # The list grows during the loop, so this collects the directives of blocks at any depth.
+    for directive in directives:
+        directives += directive.block or ()
+    return [
+        directive
+        for directive in directives
+        if directive.name == "rewrite" and directive.words[2:] in searching_flags
+    ]
 
 
-def _prefixes(moving: Options, rewrites: Sequence[Directive]) -> tuple[str, str]:
+def _prefixes(rewriting_route: Options, rewrites: Sequence[Directive]) -> tuple[str, str]:
     """Return the old and the new prefix of a route's rewrite; the old one is empty if unknown."""
-    for each in rewrites:
-        found = _PREFIXES.fullmatch(" ".join(each.words[:2]))
-        if found and _path_of(moving) in (each.value, f"{found[1]}*"):
-            return found[1], found[2]
-    return "", re.split(r"[{?]", moving.get("rewrite", "/"))[0]
+    for rewrite in rewrites:
+        match = _PREFIXES.fullmatch(" ".join(rewrite.words[:2]))
+        # The route that was made from this directive matches its regex, or its old prefix.
+        if match and _path_of(rewriting_route) in (rewrite.value, f"{match[1]}*"):
+            return match[1], match[2]
+    # The new path is known up to its first placeholder or its query.
+    return "", re.split(r"[{?]", rewriting_route.get("rewrite", "/"))[0]
 
 
 def _refusals(
     host: Host,
-    moving: Options,
+    rewriting_route: Options,
     owner: HostObject,
     rewrites: Sequence[Directive],
-    routes: Sequence[RouteDraft],
+    all_routes: Sequence[RouteDraft],
 ) -> Iterator[Options | None]:
-    """Yield a route for each rule that the route `moving` bypasses; None if it is not exact."""
-    old, new = _prefixes(moving, rewrites)
-    own_paths = {*map(_path_of, owner.snippets[snippets.LOCATION])}
-    served: list[tuple[str, Options | None]] = []
-    for draft in routes:
+    """Yield a copy, for the old path, of each access rule that `rewriting_route` bypasses.
+
+    Yield None for a rule that cannot be copied exactly. `owner` is the Ingress of that route.
+    """
+    old_prefix, new_prefix = _prefixes(rewriting_route, rewrites)
+    snippet_paths = {*map(_path_of, owner.snippets[snippets.LOCATION])}
+    # The routes so far that serve clients, and so are exceptions to later rules. Each is a pair of
+    # its path prefix, and the condition for its old path (None if that cannot be expressed).
+    serving_routes: list[tuple[str, Options | None]] = []
+    for draft in all_routes:
         route = draft.options
         location = draft.location
         path = route.get("path", "/*")
-        is_pattern = "*" in path[:-1]
-        stem = "/" if is_pattern else path.rstrip("*")
-        if not (stem.startswith(new) or matches(route, new) or is_pattern or "path_regex" in route):
-            continue
-        place: Options | None = {"path": f"{old}*"}
-        if not old or is_pattern or any(map(route.get, ("path_regex", "also", "unless"))):
-            place = None
-        elif stem.startswith(new):
-            place = {"path": old + path.removeprefix(new), "exact": route.get("exact", False)}
-            if fault_of(RouteSettings, "path", place["path"]):
-                place = None
-        further = {key: route[key] for key in ("host", *FURTHER_CONDITIONS) if route.get(key)}
-        is_access_rule = "refuse" in route or any(
-            route[e] != moving.get(e) for e in {*_LOGINS} & {*route}
+        is_pattern = "*" in path[:-1]  # A final `*` alone makes a plain prefix.
+        prefix = "/" if is_pattern else path.rstrip("*")
+        may_match_new_path = (
+            prefix.startswith(new_prefix)
+            or matches(route, new_prefix)
+            or is_pattern
+            or "path_regex" in route
         )
-        if location and location.owner is owner:  # The route has these rules already.
-            is_access_rule &= _path_of(route) not in {*own_paths, _path_of(location.match)}
-        repeated = None
-        if is_access_rule:
-            exceptions = [each for at, each in served if at.startswith(stem) or stem.startswith(at)]
-            are_known = None not in exceptions and len(exceptions) <= EXCEPTIONS_MAX
-            if place is not None and are_known and _may_repeat(host, draft, owner):
-                repeated = _repeated(route, moving, {**further, "unless": exceptions}, place)
-            yield repeated
-        if repeated is None and route.keys() & {"pool", "split"} and route is not moving:
-            served.append((stem, None if further else place))
+        if not may_match_new_path:
+            continue
+
+        # Find the condition for the requests that match this route once they are rewritten.
+        old_match: Options | None = {"path": f"{old_prefix}*"}
+        if not old_prefix or is_pattern or any(map(route.get, ("path_regex", "also", "unless"))):
+            old_match = None
+        elif prefix.startswith(new_prefix):
+            old_path = old_prefix + path.removeprefix(new_prefix)
+            old_match = {"path": old_path, "exact": route.get("exact", False)}
+            if fault_of(RouteSettings, "path", old_match["path"]):
+                old_match = None
+        conditions = {key: route[key] for key in ("host", *FURTHER_CONDITIONS) if route.get(key)}
+
+        # A login is bypassed only if the rewriting route does not have the same one.
+        is_bypassed = "refuse" in route or any(
+            route[option] != rewriting_route.get(option) for option in {*_LOGINS} & {*route}
+        )
+        if location and location.owner is owner:
+            # The rewriting route already has the rules of its own snippet and annotations.
+            is_bypassed &= _path_of(route) not in {*snippet_paths, _path_of(location.match)}
+
+        copy = None
+        if is_bypassed:
+            exceptions = [
+                condition
+                for served_prefix, condition in serving_routes
+                if served_prefix.startswith(prefix) or prefix.startswith(served_prefix)
+            ]
+            can_list_exceptions = None not in exceptions and len(exceptions) <= EXCEPTIONS_MAX
+            if old_match is not None and can_list_exceptions and _may_repeat(host, draft, owner):
+                rule_conditions = {**conditions, "unless": exceptions}
+                copy = _repeated(route, rewriting_route, rule_conditions, old_match)
+            yield copy
+        if copy is None and route.keys() & {"pool", "split"} and route is not rewriting_route:
+            serving_routes.append((prefix, None if conditions else old_match))
 
 
 def _may_repeat(host: Host, rule: RouteDraft, owner: HostObject) -> bool:
-    """Return whether `rule` may be applied to paths of `owner`."""
+    """Return whether the access rule in the route `rule` may be copied to paths of `owner`."""
     if rule.owner.namespace != owner.name.namespace:
-        return False
+        return False  # One namespace must not block the paths of another.
     if rule.location is None:
-        return True
-    other = rule.location.owner
-    if other.rejected is not None:
-        return other.restricts_access
+        return True  # The rule is for the whole host.
+    rule_owner = rule.location.owner
+    if rule_owner.rejected is not None:
+        # Its 503 is worth copying only if it stands in for an access rule.
+        return rule_owner.restricts_access
     # A login that needs HTTPS must not be asked for in plain text.
-    return "refuse" in rule.options or host.wants_https(owner) or not host.wants_https(other)
+    return "refuse" in rule.options or host.wants_https(owner) or not host.wants_https(rule_owner)
 
 
 def _repeated(
-    rule: Options, moving: Options, conditions: Options, place: Options
+    rule: Options, rewriting_route: Options, conditions: Options, old_match: Options
 ) -> Options | None:
-    """Return a route that applies `rule` at `place` of `moving`; None if one route cannot."""
-    if moving.keys() & conditions.keys():
-        return None
+    """Return a route that applies the refusal or login of `rule` to requests of `rewriting_route`.
+
+    It matches only the requests that also meet `conditions` and `old_match`. Return None if a
+    single route cannot express that.
+    """
+    if rewriting_route.keys() & conditions.keys():
+        return None  # One of the two conditions would overwrite the other.
     if "refuse" in rule:
-        route = {key: moving[key] for key in CONDITIONS if key in moving}
+        route = {key: rewriting_route[key] for key in CONDITIONS if key in rewriting_route}
         route["refuse"] = rule["refuse"]
-    elif moving.keys() & _LOGINS:
+    elif rewriting_route.keys() & _LOGINS:
         return None  # A route has only one login.
     else:
-        route = moving | {key: rule[key] for key in (*_LOGINS, "realm") if key in rule}
-    return snippets.with_condition(route | conditions, place)
+        route = rewriting_route | {key: rule[key] for key in (*_LOGINS, "realm") if key in rule}
+    return snippets.with_condition(route | conditions, old_match)
 
 
 def _path_of(route: Options) -> str:

@@ -1,7 +1,8 @@
-"""The paths of a host, as ingress-nginx matches and orders them.
+"""Matches and orders the paths of a host as ingress-nginx does.
 
-`ImplementationSpecific` is `Prefix`. If one object of a host has `use-regex` or rewrites, all paths
-of that host are regular expressions that ignore case, and the longest one is tried first.
+The path type `ImplementationSpecific` is treated as `Prefix`. If one Ingress of a host has
+`use-regex` or `rewrite-target`, all paths of that host are regular expressions that ignore case,
+and the longest one is tried first.
 """
 
 import re
@@ -21,15 +22,21 @@ WILDCARDS: Final = "Wildcards"
 """The type that `meshlb import` gives a path of a cloud's load balancer, such as `/api/*`."""
 
 PATH_CHARACTERS_MAX: Final = 1_024
-"""The longest path; a route accepts no longer one. An object with a longer one is rejected."""
+"""The longest path that a route accepts. An Ingress with a longer one is rejected."""
 
 _UNESCAPED: Final = "!\"$%&'()*+,/:;<=@[\\]^`{|}"
 _PLAIN_BEGINNING: Final = re.compile(r"/(?:[\w/-](?![*?{]))*", re.ASCII)
+"""Matches the literal start of a regex, without a character that `*`, `?` or `{` makes optional."""
 _GROUP: Final = re.compile(r"\$([1-9])")
 
 
 class IngressPath(NamedTuple):
-    """A path of a rule."""
+    """A path in a rule of an Ingress.
+
+    Attributes:
+        text: the path as it is written.
+        kind: its `pathType`.
+    """
 
     text: str
     kind: str
@@ -39,20 +46,23 @@ class IngressPath(NamedTuple):
 def paths_in(spec: Mapping[str, Any]) -> Iterator[IngressPath]:
     """Yield the paths of all rules."""
     for rule in spec["rules"]:
-        for each in rule.get("http", {}).get("paths", ()):
+        for entry in rule.get("http", {}).get("paths", ()):
             yield IngressPath(
-                each.get("path") or "/", each.get("pathType", UNSPECIFIED), each["backend"]
+                entry.get("path") or "/", entry.get("pathType", UNSPECIFIED), entry["backend"]
             )
 
 
 def plain_match(path: IngressPath) -> Options:
-    """Return the options that match a path on a host without regular expressions."""
+    """Return the route options that match a path on a host without regular expressions.
+
+    They are empty for the root prefix, which matches all requests.
+    """
     text = quote(path.text, safe=_UNESCAPED)
     if path.kind == EXACT:
         match: Options = {"path": text, "exact": True}
     elif not text.rstrip("/") or (text, path.kind) == ("/*", WILDCARDS):
         return {}
-    elif text in ("/.*", "/(.*)"):
+    elif text in ("/.*", "/(.*)"):  # Regular expressions for all paths, but without `use-regex`.
         return {"path": "/*"}
     else:
         match = {"path": text if "*" in text else text.rstrip("/")}
@@ -62,11 +72,12 @@ def plain_match(path: IngressPath) -> Options:
 
 
 def regex_match(path: IngressPath, *, is_meant: bool) -> Options:
-    """Return the options that match a path on a host with regular expressions.
+    """Return the route options that match a path on a host with regular expressions.
 
     Args:
-        is_meant: the path's own object asks for expressions. Otherwise a path that is not a valid
-            expression is taken literally, so that another object cannot have it rejected.
+        is_meant: whether the path's own Ingress asks for regular expressions. If not, a path that
+            is an invalid expression is taken literally, so that another Ingress cannot get it
+            rejected by turning them on.
     """
     if path.text == "/":
         return plain_match(path)
@@ -84,43 +95,56 @@ def regex_match(path: IngressPath, *, is_meant: bool) -> Options:
 
 def plain_beginning(text: str) -> str:
     """Return the literal prefix of a path expression, valid or not: `/api/` for `/api/(.*)`."""
+    # An alternative outside of all parentheses, as in `/a|/b`, may match paths with any prefix.
     depth = 0
     is_escaped = False
     is_in_class = False
-    for letter in text[:PATH_CHARACTERS_MAX]:
-        if is_escaped or letter == "\\":
+    for character in text[:PATH_CHARACTERS_MAX]:
+        if is_escaped or character == "\\":
             is_escaped = not is_escaped
-        elif is_in_class or letter == "[":
-            is_in_class = letter != "]"
-        elif letter in "()":
-            depth += 1 if letter == "(" else -1
-        elif letter == "|" and depth <= 0:
+        elif is_in_class or character == "[":
+            is_in_class = character != "]"
+        elif character in "()":
+            depth += 1 if character == "(" else -1
+        elif character == "|" and depth <= 0:
             return "/"
-    beginning = _PLAIN_BEGINNING.match(text)
-    return beginning[0][: PATH_CHARACTERS_MAX // 2] if beginning else "/"
+    prefix = _PLAIN_BEGINNING.match(text)
+    # The prefix is cut so that it stays short enough for the `path` of a route.
+    return prefix[0][: PATH_CHARACTERS_MAX // 2] if prefix else "/"
 
 
 def rewriting(target: str, match: Options) -> Options:
-    """Return the options for `rewrite-target` at a path: `rewrite`, or for a URL a redirect."""
-    groups = path_expression_of(match["path_regex"]).groups if "path_regex" in match else 0
-    filled = _GROUP.sub(lambda group: f"{{{group[1]}}}" if int(group[1]) <= groups else "", target)
+    """Return the route options for `rewrite-target`: a `rewrite`, or a redirect if it is a URL.
+
+    `match` has the options that match the path, whose regex groups `$1` to `$9` refer to.
+    """
+    group_count = path_expression_of(match["path_regex"]).groups if "path_regex" in match else 0
+    # nginx's `$1` becomes meshlb's `{1}`, or nothing if there is no such group.
+    template = _GROUP.sub(
+        lambda group: f"{{{group[1]}}}" if int(group[1]) <= group_count else "", target
+    )
+
+    # A brace in the annotation itself would be mistaken for one of meshlb's placeholders.
     if "{" not in target and target.startswith(("http://", "https://")):
-        has_path = "/" in filled.partition("://")[2]
-        ending = "$is_args$args" if has_path and not {*"$?"} & {*filled} else ""
-        return {**redirect_to("rewrite-target", filled + ending), "redirect_status": 302}
-    filled = filled if filled.startswith(("/", "{")) else f"/{filled}"
-    if "{" in target or "$" in filled or fault_of(RouteSettings, "rewrite", filled):
+        has_path = "/" in template.partition("://")[2]
+        # Pass the request's query on, unless the URL has a query or variables of its own.
+        keeps_query = has_path and not {*"$?"} & {*template}
+        query = "$is_args$args" if keeps_query else ""
+        return {**redirect_to("rewrite-target", template + query), "redirect_status": 302}
+
+    template = template if template.startswith(("/", "{")) else f"/{template}"
+    if "{" in target or "$" in template or fault_of(RouteSettings, "rewrite", template):
         # Without the rewrite, clients would reach paths of the pods that it has hidden.
         advice = "expected a path with no other variables than $1 to $9"
         raise RejectedError("rewrite-target", advice, target)
-    return {"rewrite": filled}
+    return {"rewrite": template}
 
 
-def order_of(text: str, match: Options, *, has_expressions: bool) -> tuple[bool, int, str]:
-    """Return a key by which the paths of a host are tried in descending order."""
+def order_of(path_text: str, match: Options, *, has_expressions: bool) -> tuple[bool, int, str]:
+    """Return a path's sort key. The greatest is tried first: exact paths, then long ones."""
     is_exact = bool(match.get("exact"))
     if has_expressions:
-        return is_exact, len(text), text
+        return is_exact, len(path_text), path_text
     return is_exact, len(match.get("path", "")), ""
 
 
@@ -128,11 +152,9 @@ def matches(match: Options, path: str) -> bool:
     """Return whether the options of `plain_match` or `regex_match` match a requested path."""
     if "path_regex" in match:
         return bool(path_expression_of(match["path_regex"]).matches(path.encode()))
-    text = match.get("path", "")
+    route_path = match.get("path", "")
     if match.get("exact"):
-        return bool(path == text)
-    return (
-        path.startswith(text.partition("*")[0])
-        if "*" in text
-        else f"{path}/".startswith(f"{text}/")
-    )
+        return bool(path == route_path)
+    if "*" in route_path:  # Only the part before the first wildcard is compared.
+        return path.startswith(route_path.partition("*")[0])
+    return f"{path}/".startswith(f"{route_path}/")

@@ -1,4 +1,9 @@
-"""Translates the annotations for logins: a Secret with users, or a service that is asked."""
+"""Translates the annotations for authenticating clients.
+
+There are two kinds of login: basic authentication against the users in a Secret (`auth-type`), and
+an external login service that is asked about each request (`auth-url`), like nginx's
+`auth_request`.
+"""
 
 import re
 from typing import Final
@@ -19,54 +24,57 @@ from meshlb.kubernetes.translation.objects import (
 from meshlb.records import dataclass
 
 URL_CHARACTERS_MAX: Final = 2_048
-"""The longest `auth-url` or `auth-signin`; a route accepts no longer one."""
+"""The longest `auth-url` or `auth-signin`, which is the longest that a route accepts."""
 
 FIELDS_MAX: Final = 64
-"""The most `auth-response-headers`. An object with more is rejected."""
+"""The most names in `auth-response-headers`. An Ingress with more is rejected."""
 
 _URL: Final = re.compile(r"(https?)://((?:[^/?$@{]|\{host\})+)([^$@][^$]*|)")
+"""Splits a URL into its scheme, its host and port, and the rest; no nginx variable may be left."""
 _SERVICE_PARTS: Final = ("url", "method", "signin", "signin-redirect-param", "response-headers")
+"""The endings that the annotations `auth-*` and the ConfigMap's keys `global-auth-*` share."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoginService:
-    """The service of `auth-url`.
+    """The external service that authenticates clients, from `auth-url`.
 
     Attributes:
         site: its host, with the port if the URL has one.
-        options: the `auth` of a route, without `pool` and `host`.
+        options: the `auth` option of a route, except for `pool` and `host`.
     """
 
     site: str
     has_tls: bool
     options: Options
 
-    def elsewhere(self, ingress: HostIngress, surroundings: Surroundings) -> Options:
-        """Return the `auth` of a route, if the service is not a path of the same host."""
+    def elsewhere(self, ingress: HostIngress, context: Surroundings) -> Options:
+        """Add a pool for the service's own address, and return the complete `auth` of a route."""
         address = backend_address(self.site, 443 if self.has_tls else 80)
         if address is None or fault_of(RouteSettings, "auth.host", self.site):
             raise RejectedError("auth-url", "expected a host, with or without a port", self.site)
-        name = re.sub(r"[^A-Za-z0-9._-]+", "-", address.host).strip("-.")[:63] or "unnamed"
-        pool: Options = {"backend": [{"name": name, "address": str(address)}]}
+
+        backend_name = re.sub(r"[^A-Za-z0-9._-]+", "-", address.host).strip("-.")[:63] or "unnamed"
+        pool: Options = {"backend": [{"name": backend_name, "address": str(address)}]}
         if self.has_tls:
-            is_named = not address.host.replace(".", "").isdecimal() and ":" not in address.host
-            pool["tls"] = {"server_name": address.host} if is_named else {}
-        return {**self.options, "pool": surroundings.listed_pool(ingress, pool), "host": self.site}
+            is_ip_address = address.host.replace(".", "").isdecimal() or ":" in address.host
+            pool["tls"] = {} if is_ip_address else {"server_name": address.host}
+        return {**self.options, "pool": context.listed_pool(ingress, pool), "host": self.site}
 
 
-def password_login(ingress: HostIngress, asked: Annotations, surroundings: Surroundings) -> Options:
-    """Return the options of a route for `auth-type`; empty if there is none."""
-    kind = asked.text("auth-type")
-    if kind != "basic":
-        if kind:
+def password_login(ingress: HostIngress, asked: Annotations, context: Surroundings) -> Options:
+    """Return the route options for basic authentication; empty if the Ingress has none."""
+    auth_type = asked.text("auth-type")
+    if auth_type != "basic":
+        if auth_type:
             asked.note("auth-type", "expected basic", is_access_rule=True)
         return {}
-    form = asked.text("auth-secret-type")
+    secret_type = asked.text("auth-secret-type")
     secret = asked.text("auth-secret")
-    if form not in ("", "auth-file", "auth-map"):
-        raise RejectedError("auth-secret-type", "expected auth-file or auth-map", form)
+    if secret_type not in ("", "auth-file", "auth-map"):
+        raise RejectedError("auth-secret-type", "expected auth-file or auth-map", secret_type)
     try:
-        path = surroundings.users_file(ingress, secret, is_map=form == "auth-map")
+        path = context.users_file(ingress, secret, is_map=secret_type == "auth-map")
     except ValueError as error:
         raise RejectedError("auth-secret", str(error)) from None
     login = {"users_file": str(path)}
@@ -79,47 +87,63 @@ def password_login(ingress: HostIngress, asked: Annotations, surroundings: Surro
 
 
 def login_service(host: str, asked: Annotations, config: ControllerConfig) -> LoginService | None:
-    """Return the service that an object names, or else the one of the ConfigMap."""
+    """Return the Ingress's login service, or else the global one of the ConfigMap.
+
+    Return None if there is none, or if it cannot be translated; a finding then records that.
+    """
     if asked.has("auth-url"):
-        url, method, page, parameter, fields = (
-            asked.text(f"auth-{each}") for each in _SERVICE_PARTS
+        url, method, sign_in_page, redirect_parameter, response_headers = (
+            asked.text(f"auth-{suffix}") for suffix in _SERVICE_PARTS
         )
     elif config.values.get("global-auth-url"):
         if not asked.flag("enable-global-auth", default=True):
             return None
-        url, method, page, parameter, fields = (
-            config.values.get(f"global-auth-{each}", "") for each in _SERVICE_PARTS
+        url, method, sign_in_page, redirect_parameter, response_headers = (
+            config.values.get(f"global-auth-{suffix}", "") for suffix in _SERVICE_PARTS
         )
     else:
+        # The Ingress relies on a global login, which may be in a ConfigMap that meshlb lacks.
         if asked.flag("enable-global-auth") and not config.is_read:
             advice = "set `kubernetes.config_map` to the ConfigMap with `global-auth-url`"
             asked.add(Finding("enable-global-auth", advice, is_access_rule=True))
         return None
+
+    # nginx variables such as `$host` become meshlb's placeholders, such as `{host}`.
     match = _URL.fullmatch(with_placeholders(url)) if len(url) <= URL_CHARACTERS_MAX else None
-    path = "" if match is None else match[3] if match[3].startswith(("/", "{")) else f"/{match[3]}"
+    if match is None:
+        path = ""
+    elif match[3].startswith(("/", "{")):
+        path = match[3]
+    else:
+        path = f"/{match[3]}"
+    # A brace that is not part of an nginx variable would be mistaken for a placeholder.
     if match is None or "{" in url.replace("${", "") or fault_of(RouteSettings, "auth.path", path):
         advice = "expected a URL with no other variables than scheme, host, method and request_uri"
         asked.add(Finding("auth-url", advice, url, is_access_rule=True))
         return None
+
     options: Options = {"path": path}
-    if not (
-        asked.flag("auth-always-set-cookie")
-        if asked.has("auth-url")
-        else config.flag("global-auth-always-set-cookie", default=False)
-    ):
+    if asked.has("auth-url"):
+        always_sets_cookie = asked.flag("auth-always-set-cookie")
+    else:
+        always_sets_cookie = config.flag("global-auth-always-set-cookie", default=False)
+    if not always_sets_cookie:
         options["cookies_on_errors"] = False
     if method.upper() not in ("", "GET"):
         if fault := fault_of(RouteSettings, "auth.method", method):
             asked.add(Finding("auth-method", fault, method, is_access_rule=True))
         else:
             options["method"] = method
-    if names := _granted(fields):
-        options["fields"] = names
-    if page and (sign_in := _sign_in(page, parameter or "rd")):
+    if header_names := _granted(response_headers):
+        options["fields"] = header_names
+    if sign_in_page and (sign_in := _sign_in(sign_in_page, redirect_parameter or "rd")):
         options["sign_in"] = sign_in
-    elif page:
-        asked.add(Finding("auth-signin", "cannot be translated; clients get the 401", page))
-    return LoginService(match[2].replace("{host}", host).lower(), match[1] == "https", options)
+    elif sign_in_page:
+        asked.add(Finding("auth-signin", "cannot be translated; clients get the 401", sign_in_page))
+
+    authority = match[2].replace("{host}", host).lower()
+    has_tls = match[1] == "https"
+    return LoginService(authority, has_tls, options)
 
 
 def _granted(text: str) -> list[str]:
@@ -127,7 +151,7 @@ def _granted(text: str) -> list[str]:
     names = list(dict.fromkeys(filter(None, map(str.strip, text.split(",")))))
     if len(names) > FIELDS_MAX:
         raise RejectedError("auth-response-headers", f"expected at most {FIELDS_MAX} names")
-    # Clients get the service's cookies anyway, and a request has no such field.
+    # Clients get the service's cookies anyway, and `Set-Cookie` is not a request header.
     names = [name for name in names if name.lower() != "set-cookie"]
     for name in names:
         if "=" in name or fault_of(RouteSettings, "auth.fields", name):
@@ -136,6 +160,10 @@ def _granted(text: str) -> list[str]:
 
 
 def _sign_in(page: str, parameter: str) -> str:
+    """Return the `sign_in` option for the URL of a login page; empty if it cannot be translated.
+
+    The query parameter named `parameter` tells that page where to send the client afterwards.
+    """
     if len(page) + len(parameter) > URL_CHARACTERS_MAX:
         return ""
     if f"?{parameter}=" not in page and f"&{parameter}=" not in page:

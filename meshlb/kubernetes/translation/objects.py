@@ -1,8 +1,9 @@
 """The input and result types for translating Ingress objects.
 
 Each host is translated separately, so an Ingress with two hosts becomes two `HostIngress` values.
-Anything that meshlb cannot reproduce, such as `limit-rate`, becomes a `Finding` for the user.
-`Surroundings` creates pools and files, which a running node and `meshlb import` do differently.
+Anything that meshlb cannot reproduce, such as `limit-rate`, becomes a `Finding` for the user. The
+translation leaves it to its caller, through `Surroundings`, to create pools and files, because a
+running node and `meshlb import` do that differently.
 """
 
 import functools
@@ -18,7 +19,7 @@ from meshlb.kubernetes.kinds import Name
 from meshlb.records import dataclass
 
 Options = dict[str, Any]
-"""A route or a pool in the file's notation, such as `{"path": "/api", "pool": "shop"}`."""
+"""Options of a route or pool as in the configuration file: `{"path": "/api", "pool": "shop"}`."""
 
 OTHER_TLS: Final = "otherTls"
 """An extra key in `HostIngress.spec`: true if the Ingress has `tls`, but not for this host."""
@@ -27,13 +28,13 @@ SERVICE_UPSTREAM: Final = "service_upstream"
 """An extra pool option: connect to the Service's cluster IP and not to its pods."""
 
 SHOWN_CHARACTERS_MAX: Final = 120
-"""The most characters of an object's text that a finding quotes."""
+"""The most characters of an annotation's name and value that a finding quotes."""
 
 may_refuse: Final = re.compile(
     r"\b(?:deny|auth_\w+|ssl_verify_client|return\s+[45]\d\d|internal|include|modsecurity|"
     r"(?:access|rewrite)_by_lua\w*)\b"
 ).search
-"""Finds a directive of nginx that may refuse clients."""
+"""Searches nginx configuration text for a directive that may refuse clients."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,12 +42,14 @@ class HostIngress:
     """The part of an Ingress that is about one host, with all that its translation depends on.
 
     Attributes:
-        annotations: with their prefixes; a node drops other controllers' if the class is nginx.
+        annotations: its annotations, with their prefixes. If the Ingress class is nginx, a node
+            drops those for other controllers.
         spec: its `spec`, with only the rules and the `tls` that can matter for this host.
-        services: the Services that it names, by their names, as far as they exist.
-        secrets: the Secrets that it names, by their names; None for those that do not exist.
-        fault: why the object is rejected as a whole; empty if it is not.
-        affinity: sticky options inherited from other hosts, by keys such as ("shop", "80").
+        services: those of the Services that it refers to which exist, by name.
+        secrets: the Secrets that it refers to, by name; None for those that do not exist.
+        fault: why the Ingress is rejected as a whole; empty if it is not.
+        affinity: the options for sticky sessions that it inherits from Ingresses of other hosts,
+            by Service and port, such as ("shop", "80").
     """
 
     name: Name
@@ -59,15 +62,18 @@ class HostIngress:
 
 
 class Finding(NamedTuple):
-    """Something in an object that meshlb does not do as ingress-nginx does.
+    """A warning about a part of an Ingress that meshlb does not handle as ingress-nginx does.
 
     Attributes:
-        subject: the name of an annotation, `path /a`, or `service app`.
+        subject: what it is about: the name of an annotation, `path /a`, or `service app`.
+        advice: what is wrong, and what happens instead or what the user can do.
         value: the value of the annotation, if it matters.
-        is_access_rule: it is an access rule, so ignoring it would let in clients that nginx
-            refused.
-        line: the line within a snippet; 0 for anything else.
-        where: a guard concerns only requests that meet one of these tables of `also`, in JSON.
+        is_access_rule: whether the part is an access rule, so that ignoring it would let in
+            clients that nginx refused.
+        line: the line number within a snippet; 0 for anything else.
+        where: the requests to which an access rule applies, as a JSON list of conditions such as
+            `[{"path": "/a"}]`. Each is written like an entry of a route's `also`, and a request
+            has to meet one of them. The default matches all requests.
     """
 
     subject: str
@@ -91,28 +97,29 @@ class RejectedError(Exception):
     """An Ingress cannot be served at all, so its paths answer 503."""
 
     def __init__(self, subject: str, advice: str, value: str = "") -> None:
-        """Take the parts of a `Finding`."""
+        """Store the reason as `finding`; the arguments are the fields of a `Finding`."""
         self.finding = Finding(subject, advice, value)
         super().__init__(str(self.finding))
 
 
 class Surroundings(Protocol):
-    """The caller of the translation: a node that watches Kubernetes, or `meshlb import`."""
+    """The interface to the translation's caller: a node that watches Kubernetes, or an import."""
 
     @property
     def is_reviewed(self) -> bool:
-        """Whether an operator reads the findings before the routes are used.
+        """Whether this is `meshlb import`, where an operator reads the findings before use.
 
-        Otherwise an Ingress is rejected if one of its access rules cannot be enforced.
+        A node uses the routes without review, so it rejects an Ingress if one of its access rules
+        cannot be enforced.
         """
 
     @property
     def allows_snippets(self) -> bool:
-        """Whether objects may have directives of nginx."""
+        """Whether Ingresses may contain raw nginx directives, in the snippet annotations."""
 
     @property
     def is_in_cluster(self) -> bool:
-        """Whether the nodes can reach the addresses of Services."""
+        """Whether the nodes run inside Kubernetes, and so can reach the cluster IPs of Services."""
 
     def users_file(self, ingress: HostIngress, secret: str, *, is_map: bool) -> Path:
         """Return the file with the users in a Secret, or raise `ValueError` with the reason.
@@ -122,20 +129,24 @@ class Surroundings(Protocol):
         """
 
     def authority_files(self, ingress: HostIngress, secret: str) -> Options:
-        """Return `client_ca` of a Secret, and its `client_crl` if any; raise as `users_file`."""
+        """Return the option `client_ca` for a Secret, and `client_crl` if the Secret has a CRL.
+
+        Raises:
+            ValueError: the Secret is unusable; the message says why.
+        """
 
     def service_pool(self, ingress: HostIngress, service: str, port: str, pool: Options) -> str:
         """Add a pool for a port of a Service, and return its name; may raise `RejectedError`."""
 
     def is_replaced(self, ingress: HostIngress, service: str, port: str, pool: Options) -> bool:
-        """Return whether a pool in the node's file takes the place of this `service_pool`."""
+        """Return whether the configuration file overrides the pool for this port of a Service."""
 
     def listed_pool(self, ingress: HostIngress, pool: Options) -> str:
-        """Add a pool that lists its backends, and return its name; may raise `RejectedError`."""
+        """Add a pool with a fixed list of backends; return its name, or raise `RejectedError`."""
 
 
 def external_backends(external_name: str, port: object) -> list[Options]:
-    """Return the backend for an `externalName` that is an IP address; none for a name."""
+    """Return the backend for a Service's `externalName` if it is an IP address; else no backend."""
     try:
         ip = ip_address(external_name.rstrip("."))
     except ValueError:
@@ -147,12 +158,15 @@ def external_backends(external_name: str, port: object) -> list[Options]:
 
 @functools.cache
 def kind_of(table: type[Table], option: str) -> Any:
-    """Return the `ValueKind` of an option, such as `auth.path`."""
+    """Return the schema's `ValueKind` (parser and limits) for an option such as `auth.path`.
+
+    For a numeric option, its `between` is the pair (minimum, maximum).
+    """
     return paths.at(table, tuple(option.split(".")))
 
 
 def fault_of(table: type[Table], option: str, value: object) -> str:
-    """Return what the schema expects in place of `value`; empty if it accepts it."""
+    """Validate `value` for an option of the schema; return an error message, or "" if valid."""
     kind = kind_of(table, option)
     try:
         kind.read(value, Path())

@@ -15,6 +15,8 @@ REFUSED: Final = (
 )
 BY_ADDRESS: Final = "refuse these requests with a route that has `refuse`, and `from` or `not_from`"
 _OFF: Final = ("", "false", "off", "0", "none", "disabled", "no", "internet-facing")
+"""The values that turn a restriction off. `internet-facing` is the public `scheme` of an AWS ALB.
+"""
 
 INTERNAL: Final = (
     "only clients inside the network could reach it: make the Service of the nodes internal too"
@@ -32,11 +34,12 @@ _CONTROLLERS: Final = re.compile(
     r"getambassador\.io|apisix\.apache\.org|zalando\.org|ingress\.(?:gcp\.kubernetes\.io|citrix\.com|"
     r"appscode\.com)|networking\.gke\.io|cloud\.google\.com|appprotect\.f5\.com)$"
 )
+"""Matches the annotation domains (the part before the slash) of known Ingress controllers."""
 _TOOLS: Final = re.compile(
     r"(?:^|\.)(?:kubectl\.kubernetes\.io|helm\.sh|argoproj\.io|cert-manager\.io|"
     r"external-dns\.\S+|service(?:\.beta)?\.kubernetes\.io|cattle\.io|toolkit\.fluxcd\.io|stakater\.com)$"
 )
-"""Domains of annotations that are not for a controller."""
+"""Matches the annotation domains of tools such as Helm, which do not configure a controller."""
 
 _BY_NAME: Final = (
     (r"^scheme$|private-ip|^internal", INTERNAL),
@@ -57,37 +60,43 @@ _BY_NAME: Final = (
         _PERHAPS,
     ),
 )
+"""Pairs of a regular expression for the names of access rules, and the advice; the first match
+wins.
+"""
 _MORE: Final = re.compile(
     r"auth-(?:realm|scope|session|on-un|header|cache|response)|realm$|snippet-version|cors|"
     r"(?:ssl|tls)-policy$"
 )
-"""Annotations that only refine another one, or that refuse nobody."""
+"""Matches names that resemble an access rule, but only refine another annotation or refuse nobody.
+"""
 
 
 def why_open(name: str, value: str) -> str:
     """Return advice if ignoring an annotation may expose the application; otherwise ""."""
     text = value.strip().lower()
-    is_off = text == "true" if name == "allow-http" else _is_off(text)
+    # Unlike the other annotations, `allow-http` restricts access when it is false.
+    is_unrestricted = text == "true" if name == "allow-http" else _is_off(text)
     if re.search("deny|black|block", name.lower()):
-        is_off = text in _OFF
-    if is_off or _MORE.search(name.lower()):
+        is_unrestricted = text in _OFF  # In a deny list, `0.0.0.0/0` is a restriction.
+    if is_unrestricted or _MORE.search(name.lower()):
         return ""
-    return next((why for words, why in _BY_NAME if re.search(words, name.lower())), "")
+    return next((advice for regex, advice in _BY_NAME if re.search(regex, name.lower())), "")
 
 
 def _is_off(text: str) -> bool:
+    """Return whether a value turns a restriction off, or is an allow list with `0.0.0.0/0`."""
     # `::/0` alone is not everybody: it keeps all IPv4 clients out.
     return text in _OFF or "0.0.0.0/0" in re.split(r"[,\s]+", text)
 
 
 def finding_of(key: str, value: str) -> Finding | None:
-    """Return the finding for an annotation of an Ingress or a Service; None if nothing is lost."""
+    """Return the warning for an annotation of an Ingress or Service; None if it needs none."""
     domain, _, name = key.rpartition("/")
     if not domain or _TOOLS.search(domain):
         return None
     name = name.removeprefix("ingress.")
-    if why := why_open(name, value):
-        return Finding(key, why, value, is_access_rule=True)
+    if advice := why_open(name, value):
+        return Finding(key, advice, value, is_access_rule=True)
     if name.endswith("static-ip-name"):
         return Finding(key, "give this address to the Service of the nodes")
     if _CONTROLLERS.search(domain) and not _is_off(value.strip().lower()):

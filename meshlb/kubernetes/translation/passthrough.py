@@ -1,10 +1,14 @@
-"""Translates `ssl-passthrough`, without letting clients bypass a guard of the host.
+"""Translates `ssl-passthrough`, without letting clients bypass an access rule of the host.
 
-With `ssl-passthrough`, the Service at the path `/` gets all TLS for the host, on the same port as
-other hosts. Plain HTTP follows the usual routes. If the namespace has a login or an address list at
-the host, or another namespace had the host first, the nodes end TLS and encrypt again. The object
-then gets a note, and needs a certificate in `tls`. A host that a route of the listener names is
-never passed through; routes without a host do not see such clients.
+With `ssl-passthrough`, the Service at the path `/` gets all TLS connections for the host, on the
+same port as other hosts. Plain HTTP follows the usual routes.
+
+If the namespace has a login or an address list at the host, or another namespace had the host
+first, the nodes terminate TLS and encrypt again. The Ingress then gets a warning, and needs a
+certificate in `tls`.
+
+A host that one of the listener's own routes names is never passed through. The listener's routes
+without a host do not apply to clients that are passed through.
 """
 
 from meshlb.kubernetes.challenges import is_solver
@@ -17,69 +21,93 @@ from meshlb.kubernetes.translation.policy import blocked_networks
 
 
 def add_passthrough(host: Host) -> None:
-    """Pass TLS to the Service of the path `/`, if an object of its namespace asks for that."""
-    root = next((e for e in host.locations if not e.match and "pool" in e.target), None)
-    namespace = root.owner.name.namespace if root and host.name else None
-    asking = []
-    for each in host.objects:
-        if each.annotations.flag("ssl-passthrough") and each.name.namespace != namespace:
+    """Pass TLS to the Service of the path `/`, if an Ingress of its namespace asks for that."""
+    # The location for `/` is the one with an empty `match`.
+    root = next(
+        (
+            location
+            for location in host.locations
+            if not location.match and "pool" in location.target
+        ),
+        None,
+    )
+    root_namespace = root.owner.name.namespace if root and host.name else None
+    requesters = []
+    for ingress in host.objects:
+        if ingress.annotations.flag("ssl-passthrough") and ingress.name.namespace != root_namespace:
             advice = "needs a host, and a Service of this namespace at its path /; ignored"
-            each.annotations.add(Finding("ssl-passthrough", advice))
-        elif each.annotations.flag("ssl-passthrough") and each.rejected is None:
-            asking.append(each)
-    if not (asking and root):
+            ingress.annotations.add(Finding("ssl-passthrough", advice))
+        elif ingress.annotations.flag("ssl-passthrough") and ingress.rejected is None:
+            requesters.append(ingress)
+    if not (requesters and root):
         return
-    if obstacle := _obstacle_to_passthrough(host, root.owner.name.namespace):
-        advice = f"{obstacle}, so the nodes terminate TLS and encrypt again"
-        for each in asking:
-            each.annotations.add(Finding("ssl-passthrough", advice))
+
+    if blocker := _obstacle_to_passthrough(host, root.owner.name.namespace):
+        advice = f"{blocker}, so the nodes terminate TLS and encrypt again"
+        for ingress in requesters:
+            ingress.annotations.add(Finding("ssl-passthrough", advice))
         _encrypt_again(host, root.owner)
-    elif key := service_of(root.path):
+    elif service_port := service_of(root.path):
         host.passed_to = root.owner
-        host.draft.passthrough = host.surroundings.service_pool(root.owner.ingress, *key, {})
+        host.draft.passthrough = host.surroundings.service_pool(
+            root.owner.ingress, *service_port, {}
+        )
         _note_passthrough(host, root)
 
 
 def _note_passthrough(host: Host, root: Location) -> None:
-    """Note the paths and annotations that no longer apply to TLS clients."""
+    """Warn about the paths and annotations that no longer apply to TLS clients."""
     advice = f"{root.owner.name} gets all TLS for the host, so only plain HTTP gets here"
-    for each in host.locations:
-        if each.target != root.target and not host.is_exempt(each, "no-tls-redirect-locations"):
-            each.owner.annotations.add(Finding(f"path {each.path.text}", advice))
+    for location in host.locations:
+        # An exempt path, such as that of ACME challenges, is meant for plain HTTP anyway.
+        if location.target != root.target and not host.is_exempt(
+            location, "no-tls-redirect-locations"
+        ):
+            location.owner.annotations.add(Finding(f"path {location.path.text}", advice))
     if root.owner.policy.options or root.owner.policy.cors or "sticky" in root.owner.pool:
         advice = "limits, headers and sticky sessions apply only to plain HTTP"
         root.owner.annotations.add(Finding("ssl-passthrough", advice))
 
 
 def _obstacle_to_passthrough(host: Host, namespace: str) -> str:
-    """Return why nodes have to see the requests for the host; empty if they need not."""
-    if (oldest := host.objects[0].name).namespace != namespace:
-        return f"{oldest} is older"
+    """Return why TLS cannot be passed through to a Service of `namespace`; empty if it can."""
+    oldest = host.objects[0].name
+    if oldest.namespace != namespace:
+        return f"{oldest} is older"  # Passthrough would take its HTTPS requests away.
     if blocked_networks(host.config):
         return "clients could bypass `block-cidrs` of the ConfigMap"
-    own = (each for each in host.objects if each.name.namespace == namespace)
-    restricting = (each for each in own if each.restricts_access or each.restricts_host)
-    owner = next((each for each in restricting if not is_solver(host.name, each.ingress)), None)
+
+    in_namespace = (ingress for ingress in host.objects if ingress.name.namespace == namespace)
+    restricting = (
+        ingress for ingress in in_namespace if ingress.restricts_access or ingress.restricts_host
+    )
+    # An Ingress that only answers ACME challenges does not count.
+    owner = next(
+        (ingress for ingress in restricting if not is_solver(host.name, ingress.ingress)), None
+    )
     return "" if owner is None else f"clients could bypass the access rule of {owner.name}"
 
 
 def _encrypt_again(host: Host, owner: HostObject) -> None:
-    """Let the paths of `owner` use TLS on both sides of the node."""
+    """Make the paths of `owner` use TLS both from clients to the node and from there to pods."""
     owner.pool = {"tls": {"verify": False}, **owner.pool}
     owner.policy.forces_https = True
-    pools: dict[tuple[str, str], str] = {}
-    for each in host.locations:
-        if each.owner is owner and "pool" in each.target:
-            each.target = target_of(host, owner, each.path, each.match, pools)
+
+    # The pool options have changed, so choose the pools again.
+    pool_names: dict[tuple[str, str], str] = {}
+    for location in host.locations:
+        if location.owner is owner and "pool" in location.target:
+            location.target = target_of(host, owner, location.path, location.match, pool_names)
 
 
-def misdirected(host: Host, secure: list[RouteDraft]) -> list[RouteDraft]:
-    """Return the HTTPS routes `secure`, with a 421 in place of those of a passthrough host.
+def misdirected(host: Host, https_routes: list[RouteDraft]) -> list[RouteDraft]:
+    """Return `https_routes`, with a 421 (Misdirected Request) for a host that is passed through.
 
-    A browser may reuse its connection to another host with the same certificate. After a 421,
-    it opens a new one with the right server name.
+    A browser may send a request for this host on its connection to another host with the same
+    certificate. After a 421, it opens a new connection with the right server name (SNI).
     """
     if not host.draft.passthrough:
-        return secure
+        return https_routes
     refusal = RouteDraft(host.objects[0].name, "/", {"host": host.name, "refuse": 421})
-    return [refusal, *(each for each in secure if each.options["host"] != host.name)]
+    # The routes of aliases stay.
+    return [refusal, *(route for route in https_routes if route.options["host"] != host.name)]

@@ -1,6 +1,7 @@
 """Assigns each path of a host to one Ingress, and finds the pool or redirect for that path.
 
-If two objects both have `/api`, the older one wins. The host's oldest object also gets unmatched
+The result is the host's list of locations: as in nginx, a path together with its backend. If two
+Ingresses both have `/api`, the older one wins. The host's oldest Ingress also gets unmatched
 requests, if it has a `defaultBackend` or a redirect.
 """
 
@@ -28,18 +29,20 @@ _NOT_A_SERVICE: Final = "expected a Service; its paths get 503"
 
 
 def add_locations(host: Host) -> None:
-    """Add the locations of all objects, in the order in which they are tried."""
-    taken: dict[tuple[object, ...], Location] = {}
-    for each in host.objects:
-        for location in _locations_of(host, each):
-            known = taken.setdefault(tuple(location.match.items()), location)
-            is_same = known.owner is each and known.target == location.target
-            if known is not location and not is_same:
-                advice = f"{known.owner.name} already has this path; left out"
-                each.annotations.add(Finding(f"path {location.path.text}", advice))
-    if () not in taken and (default := _default_location(host)):
-        taken[()] = default
-    host.locations = sorted(taken.values(), key=partial(_order_of, host), reverse=True)
+    """Fill in `host.locations` from all Ingresses, in the order in which they are tried."""
+    location_by_match: dict[tuple[object, ...], Location] = {}
+    for ingress in host.objects:
+        for location in _locations_of(host, ingress):
+            first = location_by_match.setdefault(tuple(location.match.items()), location)
+            is_harmless_duplicate = first.owner is ingress and first.target == location.target
+            if first is not location and not is_harmless_duplicate:
+                advice = f"{first.owner.name} already has this path; left out"
+                ingress.annotations.add(Finding(f"path {location.path.text}", advice))
+
+    # The empty key is that of the path `/`, which matches all requests.
+    if () not in location_by_match and (default := _default_location(host)):
+        location_by_match[()] = default
+    host.locations = sorted(location_by_match.values(), key=partial(_order_of, host), reverse=True)
     if not host.has_expressions:
         _settle_wildcards(host)
         _widen_guards(host)
@@ -50,103 +53,137 @@ def _order_of(host: Host, location: Location) -> tuple[bool, int, str]:
     return locations.order_of(text, location.match, has_expressions=host.has_expressions)
 
 
-def _locations_of(host: Host, each: HostObject) -> Iterator[Location]:
-    exact = {path.text for path in each.paths if path.kind == EXACT}
-    pools: dict[tuple[str, str], str] = {}
-    for path in each.paths:
+def _locations_of(host: Host, ingress: HostObject) -> Iterator[Location]:
+    """Yield the locations for the paths of an Ingress; an invalid path rejects the Ingress."""
+    exact_paths = {path.text for path in ingress.paths if path.kind == EXACT}
+    pool_names: dict[tuple[str, str], str] = {}
+    for path in ingress.paths:
         try:
             if host.has_expressions and path.kind != locations.WILDCARDS:
-                is_meant = each.wants_expression(path.text)
-                if not is_meant and path.kind != EXACT and path.text in exact:
+                wants_regex = ingress.wants_expression(path.text)
+                if not wants_regex and path.kind != EXACT and path.text in exact_paths:
+                    # The prefix would get the same regex as the exact path with the same text.
                     path = path._replace(text=f"{path.text.rstrip('/')}/")
-                match = locations.regex_match(path, is_meant=is_meant)
+                match = locations.regex_match(path, is_meant=wants_regex)
             else:
                 match = locations.plain_match(path)
         except RejectedError as error:
-            each.rejected = each.rejected or error.finding
-            beginning = locations.plain_beginning(path.text)
-            each.is_unplaced |= beginning == "/"
-            if beginning != "/":
-                yield Location(each, path, {"path": f"{beginning}**"})
+            ingress.rejected = ingress.rejected or error.finding
+            # No route can match this path, so answer 503 below its literal prefix, if it has one.
+            prefix = locations.plain_beginning(path.text)
+            ingress.is_unplaced |= prefix == "/"
+            if prefix != "/":
+                yield Location(ingress, path, {"path": f"{prefix}**"})  # `**` ignores case.
         else:
-            target = target_of(host, each, path, match, pools)
-            yield Location(each, path, match, target)
-            is_prefix = path.kind != EXACT and not each.wants_expression(path.text)
+            target = target_of(host, ingress, path, match, pool_names)
+            yield Location(ingress, path, match, target)
+
+            is_prefix = path.kind != EXACT and not ingress.wants_expression(path.text)
             if (
                 "path_regex" in match
                 and is_prefix
-                and each.restricts_access
+                and ingress.restricts_access
                 and path.text[-1] != "/"
             ):
                 # ingress-nginx also emits `/api/` for the prefix `/api`. That longer path keeps
                 # `/(.*)` from hiding the access rule of `/api`.
-                below = path._replace(text=f"{path.text}/")
-                yield Location(each, below, {"path_regex": f"{match['path_regex']}/"}, target)
+                slash_path = path._replace(text=f"{path.text}/")
+                slash_match = {"path_regex": f"{match['path_regex']}/"}
+                yield Location(ingress, slash_path, slash_match, target)
 
 
 def _default_location(host: Host) -> Location | None:
-    """Return the location for all other paths, which the oldest object of the host defines."""
-    having = [each for each in host.objects if "defaultBackend" in each.ingress.spec]
-    first = host.objects[0]
-    if not host.name and having:
-        first = min(having, key=lambda each: bool(each.ingress.spec["rules"]))
-    for each in having:
-        if each is not first:
-            advice = f"{first.name} is older, and gets the other paths of the host; left out"
-            each.annotations.add(Finding("defaultBackend", advice))
-    has_rules = bool(first.ingress.spec["rules"])
-    if first not in having and not (host.name and first.policy.redirect):
+    """Return the location for requests that match no path; None if the host has none.
+
+    The host's oldest Ingress defines it, by its `defaultBackend` or its redirect. For the catch-all
+    host, it is the oldest Ingress with a `defaultBackend`, preferably one without rules.
+    """
+    with_default = [ingress for ingress in host.objects if "defaultBackend" in ingress.ingress.spec]
+    owner = host.objects[0]
+    if not host.name and with_default:
+        owner = min(with_default, key=lambda ingress: bool(ingress.ingress.spec["rules"]))
+    for ingress in with_default:
+        if ingress is not owner:
+            advice = f"{owner.name} is older, and gets the other paths of the host; left out"
+            ingress.annotations.add(Finding("defaultBackend", advice))
+
+    has_rules = bool(owner.ingress.spec["rules"])
+    if owner not in with_default and not (host.name and owner.policy.redirect):
         return None
-    path = IngressPath("/", PREFIX, first.ingress.spec.get("defaultBackend", {}))
+    path = IngressPath("/", PREFIX, owner.ingress.spec.get("defaultBackend", {}))
+    # Redirects and rewrites do not apply to an Ingress that has only a `defaultBackend`.
     if not has_rules:
-        first.policy.redirect = {}
-    return Location(first, path, {}, target_of(host, first, path, {}, {}, rewrites=has_rules))
+        owner.policy.redirect = {}
+    target = target_of(host, owner, path, {}, {}, rewrites=has_rules)
+    return Location(owner, path, {}, target)
 
 
 def target_of(
     host: Host,
-    each: HostObject,
+    ingress: HostObject,
     path: IngressPath,
     match: Options,
-    pools: dict[tuple[str, str], str],
+    pool_names: dict[tuple[str, str], str],
     *,
     rewrites: bool = True,
 ) -> Options:
-    """Return the pool or redirect options for a path; `pools` caches the object's pool names."""
-    if each.rejected is not None or each.policy.redirect:
+    """Return the route options that say what answers at a path: a pool, a redirect or a 503.
+
+    They are empty if the Ingress redirects all requests, or is rejected, possibly by this call.
+
+    Args:
+        match: the route options that match the path.
+        pool_names: a cache of the names of the Ingress's pools, by Service and port.
+        rewrites: whether to apply `rewrite-target`.
+    """
+    if ingress.rejected is not None or ingress.policy.redirect:
         return {}
     if "options" in path.backend and host.surroundings.is_reviewed:
+        # `meshlb import` puts finished options here, as for an action of a cloud's load balancer.
         return dict(path.backend["options"])
-    if (key := service_of(path)) is None:
-        each.annotations.add(Finding(f"path {path.text}", _NOT_A_SERVICE))
+    if (service_port := service_of(path)) is None:
+        ingress.annotations.add(Finding(f"path {path.text}", _NOT_A_SERVICE))
         return CLOSED
+
     try:
         target = {}
-        if rewrites and each.rewrites(path.text):
-            target = locations.rewriting(each.annotations.text("rewrite-target"), match)
-        if "redirect" not in target and key not in pools:
-            pools[key] = host.surroundings.service_pool(each.ingress, *key, each.pool_at(path))
+        if rewrites and ingress.rewrites(path.text):
+            target = locations.rewriting(ingress.annotations.text("rewrite-target"), match)
+        if "redirect" not in target and service_port not in pool_names:
+            pool_names[service_port] = host.surroundings.service_pool(
+                ingress.ingress, *service_port, ingress.pool_at(path)
+            )
     except RejectedError as error:
-        each.rejected = error.finding
+        ingress.rejected = error.finding
         return {}
-    return target if "redirect" in target else {**target, "pool": pools[key]}
+    return target if "redirect" in target else {**target, "pool": pool_names[service_port]}
 
 
 def _settle_wildcards(host: Host) -> None:
-    """Note each path with a `*`, a literal in ingress-nginx; drop it if a wildcard is unsafe."""
+    """Check the paths that contain `*`, which is literal in ingress-nginx but a wildcard here.
+
+    Such a path takes requests that ingress-nginx gives to a shorter path. It is dropped if that
+    path belongs to another namespace, or if clients would bypass its access rule or its 503.
+    Otherwise it stays, on a node with a warning.
+    """
     for location in list(host.locations):
         owner = location.owner
         path = location.path
         if "*" not in path.text or path.kind in (EXACT, locations.WILDCARDS):
             continue
-        shorter = [
-            each.owner
-            for each in host.locations
-            if each.owner is not owner and path.text.startswith(each.path.text)
+
+        shorter_path_owners = [
+            other.owner
+            for other in host.locations
+            if other.owner is not owner and path.text.startswith(other.path.text)
         ]
-        is_open = not (owner.rejected or owner.restricts_access)
-        if any(e.name.namespace != owner.name.namespace for e in shorter) or (
-            is_open and any(each.rejected or each.restricts_access for each in shorter)
+        is_unrestricted = not (owner.rejected or owner.restricts_access)
+        crosses_namespaces = any(
+            ingress.name.namespace != owner.name.namespace for ingress in shorter_path_owners
+        )
+        if crosses_namespaces or (
+            is_unrestricted
+            and any(ingress.rejected or ingress.restricts_access for ingress in shorter_path_owners)
         ):
             advice = "needs `use-regex`, or a shorter path of another object applies; left out"
             host.locations.remove(location)
@@ -160,50 +197,65 @@ def _settle_wildcards(host: Host) -> None:
 def _widen_guards(host: Host) -> None:
     """Apply the access rule of an `ImplementationSpecific` `/admin` to `/admin.php` too.
 
-    ingress-nginx reads such a path as a `Prefix`, but many people expect the plain beginning
-    that a location of nginx is. The requests still go to the pool that ingress-nginx chooses.
+    ingress-nginx reads such a path as a `Prefix`, which matches whole segments. But many people
+    expect a plain string prefix, as in a `location` of nginx. The additional requests still go to
+    the pool that ingress-nginx chooses for them.
     """
+    # Go backwards, so that an insertion does not shift the indexes that are still to come.
     for index, location in reversed(list(enumerate(host.locations))):
         owner = location.owner
         text = location.match.get("path", "")
+        # Skip other path types, wildcards, and paths that end in a slash or needed escaping.
         if location.path.kind != UNSPECIFIED or location.path.text != text or "*" in text:
             continue
         if not owner.restricts_access:
             continue
+
+        # Find the location that would otherwise get `/admin.php`.
         later = host.locations[index + 1 :]
-        broader = next((e for e in later if text.startswith(_below(e.match))), None)
-        if broader is None or broader.owner.restricts_access or broader.owner.rejected:
+        parent = next((other for other in later if text.startswith(_below(other.match))), None)
+        if parent is None or parent.owner.restricts_access or parent.owner.rejected:
             continue
-        if "pool" in broader.target and broader.owner.name.namespace == owner.name.namespace:
-            wider = Location(owner, location.path, {"path": f"{text}*"}, broader.target)
-            host.locations.insert(index + 1, wider)
+        if "pool" in parent.target and parent.owner.name.namespace == owner.name.namespace:
+            widened = Location(owner, location.path, {"path": f"{text}*"}, parent.target)
+            host.locations.insert(index + 1, widened)
             advice = f"its access rule also covers {text}…; `pathType: Prefix` ends it at a slash"
             owner.annotations.add(Finding(f"path {text}", advice))
 
 
 def find_login_services(host: Host) -> None:
-    """Give each object with `auth-url` its login, or else reject it."""
-    for each in host.objects:
-        if each.service is not None and each.rejected is None:
+    """Set the login of each Ingress that has a login service; reject it if that is impossible."""
+    for ingress in host.objects:
+        if ingress.service is not None and ingress.rejected is None:
             try:
-                each.policy.login = {"auth": _auth_of(host, each, each.service)}
+                ingress.policy.login = {"auth": _auth_of(host, ingress, ingress.service)}
             except RejectedError as error:
-                each.rejected = error.finding
+                ingress.rejected = error.finding
 
 
-def _auth_of(host: Host, each: HostObject, service: LoginService) -> Options:
-    """Return the `auth` for a service; one at a path of this host is asked directly."""
+def _auth_of(host: Host, ingress: HostObject, service: LoginService) -> Options:
+    """Return the `auth` option of a route for a login service, or raise `RejectedError`.
+
+    If the service is at an unrestricted path of this same host, its pool is asked directly.
+    """
     if service.site == host.name:
+        # `{target}` is the placeholder for the client's path and query.
         path = service.options["path"].replace("{target}", "/").partition("?")[0]
-        there = next((e for e in host.locations if locations.matches(e.match, path)), None)
-        is_exempt = there is not None and host.is_exempt(there, "no-auth-locations")
-        if there is None or there.owner.rejected or (there.owner.service and not is_exempt):
+        location = next(
+            (other for other in host.locations if locations.matches(other.match, path)), None
+        )
+        is_exempt = location is not None and host.is_exempt(location, "no-auth-locations")
+        if (
+            location is None
+            or location.owner.rejected
+            or (location.owner.service and not is_exempt)
+        ):
             # The application itself might answer, and so let everybody in.
             advice = f"expected an object without a login that serves {path} of this host"
             raise RejectedError("auth-url", advice)
-        if there.target.keys() == {"pool"} and not there.owner.restricts_access:
-            return {**service.options, **there.target}
-    return service.elsewhere(each.ingress, host.surroundings)
+        if location.target.keys() == {"pool"} and not location.owner.restricts_access:
+            return {**service.options, **location.target}
+    return service.elsewhere(ingress.ingress, host.surroundings)
 
 
 def _below(match: Options) -> str:

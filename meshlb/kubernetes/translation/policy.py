@@ -1,4 +1,4 @@
-"""Translates the annotations for each path of an Ingress: access rules, limits and headers.
+"""Translates the annotations that apply at each path of an Ingress: access, limits and headers.
 
 They apply in the order of nginx's phases: redirect, redirect to HTTPS, address lists, login.
 """
@@ -21,10 +21,11 @@ from meshlb.kubernetes.translation.objects import Options, RejectedError, fault_
 from meshlb.records import dataclass
 
 NETWORKS_MAX: Final = 20_000
-"""The most networks in one list; the API server has room for about as many. More are rejected."""
+"""The most networks in one list; an annotation can hold about as many. A longer list is rejected.
+"""
 
 BURST_MULTIPLIER: Final = 5
-"""The default of ingress-nginx."""
+"""The default of `limit-burst-multiplier` in ingress-nginx."""
 
 BUFFERS: Final = {
     "proxy-request-buffering": "buffer_requests",
@@ -37,24 +38,28 @@ _NOBODY: Final = Networks(())
 _SIZE: Final = re.compile(r"(\d{1,12})([kmg]?)", re.ASCII)
 _UNITS: Final = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _ASKED_HOST: Final = re.compile(r"\$(?:best_http_|http_)?host\b")
+"""Matches the nginx variables for the host that the client has requested."""
 _REDIRECTS: Final = (("temporal-redirect", 302, 307), ("permanent-redirect", 301, 308))
-"""The annotations, each with its default status and its highest one."""
+"""The annotations for redirects, as (name, default status, highest valid status); the first wins.
+"""
 
 
 @dataclass(slots=True)
 class Policy:
-    """What the annotations of one object ask for at each of its paths.
+    """The rules that the annotations of one Ingress set for each of its paths.
 
     Attributes:
         redirect: the options of a route that redirects all requests; empty if there is none.
-        wants_https: clients are redirected to HTTPS if the host has TLS.
-        forces_https: they are redirected even if it has none.
-        allowed: the only clients that get in; empty: all do.
-        unlimited: the clients to which the rate limit does not apply.
-        satisfies_any: `allowed` clients need no login, and others get in with one.
-        cors: the options of all its routes, including those that refuse clients.
-        options: the options of each route that leads to a pool, without the login.
-        login: the options for the login.
+        wants_https: whether clients are redirected to HTTPS if the host has TLS.
+        forces_https: whether they are redirected even if it has no TLS.
+        allowed: the allow list of client networks; if it is empty, all clients are allowed.
+        denied: the deny list of client networks.
+        unlimited: the client networks to which the rate limit does not apply.
+        satisfies_any: nginx's `satisfy any`: clients on the allow list need no login, and all
+            others get in with a login.
+        cors: the CORS options, for all of its routes, including those that refuse clients.
+        options: the options for each route that leads to a pool, except for the login.
+        login: the route options for the login.
     """
 
     redirect: Options = field(default_factory=dict)
@@ -70,32 +75,42 @@ class Policy:
 
     @property
     def lists(self) -> list[Sized]:
-        """The options that may be long, and that each path repeats."""
-        cors = (each for each in self.cors.get("cors", {}).values() if isinstance(each, list))
-        return [self.allowed, self.denied, self.unlimited, *cors]
+        """The address and CORS lists, which may be long and are repeated for each path."""
+        cors_lists = (
+            value for value in self.cors.get("cors", {}).values() if isinstance(value, list)
+        )
+        return [self.allowed, self.denied, self.unlimited, *cors_lists]
 
     def routes(self, target: Options, *, needs_login: bool) -> Iterator[Options]:
-        """Yield the routes for one path in order, without the options that match the path."""
+        """Yield the routes for one path in order, without the options that match the path.
+
+        `target` has the options that say what answers there, usually a pool.
+        """
         login = self.login if needs_login else {}
-        served = {**self.options, **target} if "pool" in target else target
+        main_route = {**self.options, **target} if "pool" in target else target
+
         if login and self.satisfies_any and self.allowed:
+            # Allowed clients skip the login; all others fall through to the routes that have it.
             unless_denied = {"not_from": self.denied} if self.denied else {}
-            yield {"from": self.allowed, **unless_denied, **served}
+            yield {"from": self.allowed, **unless_denied, **main_route}
         elif not (login and self.satisfies_any):
             if self.denied:
                 yield {"from": self.denied, "refuse": 403}
             if self.allowed:
                 yield {"not_from": self.allowed, "refuse": 403}
-        if "pool" in served:
-            served = {**served, **login}
-        if self.unlimited and "limit" in served:
-            unlimited = {option: value for option, value in served.items() if option != "limit"}
-            yield {"from": self.unlimited, **unlimited}
-        yield served
+
+        if "pool" in main_route:
+            main_route = {**main_route, **login}
+        if self.unlimited and "limit" in main_route:
+            without_limit = {
+                option: value for option, value in main_route.items() if option != "limit"
+            }
+            yield {"from": self.unlimited, **without_limit}
+        yield main_route
 
 
 def policy_of(asked: Annotations) -> Policy:
-    """Return what an object's annotations ask for, apart from the login."""
+    """Return the policy that the annotations of an Ingress set, except for the login."""
     policy = Policy(
         redirect=_redirect(asked),
         wants_https=asked.flag("ssl-redirect", default=True),
@@ -107,10 +122,12 @@ def policy_of(asked: Annotations) -> Policy:
         cors=cors_of(asked),
         options={**_limit(asked), **_max_body(asked), **_buffers(asked), **_trace(asked)},
     )
+    # An allow list with all addresses is needless, except with `satisfy any`, where it waives the
+    # login.
     if not policy.satisfies_any and {*policy.allowed} == _EVERYBODY:
         policy.allowed = _NOBODY
-    if fields := _request_fields(asked):
-        policy.options["headers"] = {"set_request": fields}
+    if headers := _request_fields(asked):
+        policy.options["headers"] = {"set_request": headers}
     return policy
 
 
@@ -121,11 +138,13 @@ def blocked_networks(config: ControllerConfig) -> Networks:
 
 
 def _networks(asked: Annotations, *names: str) -> Networks:
-    name = next((each for each in names if asked.text(each)), "")
+    """Return the networks in the first of the annotations `names` that is set; else none."""
+    name = next((candidate for candidate in names if asked.text(candidate)), "")
     return _checked(name, asked.text(name)) if name else _NOBODY
 
 
 def _checked(subject: str, text: str) -> Networks:
+    """Parse a list of networks; raise `RejectedError` about `subject` if it is invalid."""
     if not (networks := _parsed(text)):
         advice = f"expected 1 to {NETWORKS_MAX:,} IP addresses or networks, separated by commas"
         raise RejectedError(subject, advice, text)
@@ -134,8 +153,11 @@ def _checked(subject: str, text: str) -> Networks:
 
 @functools.lru_cache(maxsize=16)
 def _parsed(text: str) -> Networks:
-    """Return the networks in a list, which all hosts of an object share; none if it is invalid."""
-    words = [word for each in text.split(",") if (word := each.strip())]
+    """Parse a comma-separated list of networks; the result is empty if the list is invalid.
+
+    The result is cached, because all hosts of an Ingress have the same list.
+    """
+    words = [word for item in text.split(",") if (word := item.strip())]
     if len(words) > NETWORKS_MAX:
         return _NOBODY
     try:
@@ -152,52 +174,67 @@ def _network(word: str) -> str:
 
 
 def _redirect(asked: Annotations) -> Options:
-    for name, default, highest in _REDIRECTS:
+    """Return the route options for `temporal-redirect` or `permanent-redirect`; else empty."""
+    for name, default_status, highest_status in _REDIRECTS:
         if url := asked.text(name):
-            status = asked.number(f"{name}-code") or default
-            if status > highest or fault_of(RouteSettings, "redirect_status", status):
-                allowed = "301 to 303, 307 or 308" if highest == 308 else "301 to 303, or 307"
-                asked.note(f"{name}-code", f"expected {allowed}; clients get {default}")
-                status = default
+            status = asked.number(f"{name}-code") or default_status
+            if status > highest_status or fault_of(RouteSettings, "redirect_status", status):
+                allowed = (
+                    "301 to 303, 307 or 308" if highest_status == 308 else "301 to 303, or 307"
+                )
+                asked.note(f"{name}-code", f"expected {allowed}; clients get {default_status}")
+                status = default_status
             return {**redirect_to(name, url), "redirect_status": status}
     return {}
 
 
 def redirect_to(subject: str, url: str) -> Options:
-    """Return the options that redirect to a URL with variables of nginx.
+    """Return the route options that redirect to `url`, which may contain nginx variables.
 
     Raises:
-        RejectedError: no route can. If the redirect were left out, clients would reach the pods.
+        RejectedError: no route can express the redirect; `subject` names the annotation in the
+            error. If the redirect were just left out, clients would reach the pods.
     """
     address = _ASKED_HOST.sub("{host}", url).replace("$is_args$args", "{query}")
-    address, keeps_target, rest = address.partition("$request_uri")
-    scheme, _, place = address.partition("://")
+    address, request_uri, after_request_uri = address.partition("$request_uri")
+    scheme, _, host_and_path = address.partition("://")
+
+    # meshlb's `redirect` keeps the request's path and query if its address has no path.
     options: Options = {}
-    if keeps_target and "/" in place:
+    if request_uri and "/" in host_and_path:
+        # The address has a path, so capture the request's path, and append it explicitly.
         address = f"{address.removesuffix('/')}/{{1}}{{query}}"
         options["path_regex"] = "^/(.*)"
-    elif not keeps_target and place and "/" not in place:
-        address = f"{scheme}://{place.replace('?', '/?', 1) if '?' in place else f'{place}/'}"
-    if rest or "$" in address or fault_of(RouteSettings, "redirect", address):
+    elif not request_uri and host_and_path and "/" not in host_and_path:
+        # The request's path must not be kept, so give the address the path `/`.
+        if "?" in host_and_path:
+            with_root_path = host_and_path.replace("?", "/?", 1)
+        else:
+            with_root_path = f"{host_and_path}/"
+        address = f"{scheme}://{with_root_path}"
+
+    if after_request_uri or "$" in address or fault_of(RouteSettings, "redirect", address):
         advice = "expected a URL with no other variables than $host, and $request_uri at its end"
         raise RejectedError(subject, advice, url)
     return {**options, "redirect": address}
 
 
 def _limit(asked: Annotations) -> Options:
+    """Return the route option for `limit-rps` or `limit-rpm`; empty if neither is set."""
     per_second = asked.number("limit-rps")
     per_minute = asked.number("limit-rpm")
     if per_second and per_minute:
         asked.note("limit-rps", "a route has one limit, so only `limit-rpm` applies")
     if not (requests := per_minute or per_second):
         return {}
+    # nginx's burst counts only the excess requests, whereas meshlb's includes the first one.
     burst = requests * (asked.number("limit-burst-multiplier") or BURST_MULTIPLIER) + 1
     limit: Options = {"requests": min(requests, REQUESTS_MAX), "burst": min(burst, REQUESTS_MAX)}
     return {"limit": {**limit, "per": "1m"} if per_minute else limit}
 
 
 def _buffers(asked: Annotations) -> Options:
-    """Return the options for the annotations that are set; without them, nothing is buffered."""
+    """Return the route options for the buffering annotations; by default, nothing is buffered."""
     options: Options = {}
     for name, option in BUFFERS.items():
         if (text := asked.text(name).lower()) in ("on", "off"):
@@ -213,31 +250,38 @@ def _trace(asked: Annotations) -> Options:
 
 
 def _max_body(asked: Annotations) -> Options:
+    """Return the route option for `proxy-body-size`; empty if the size is unlimited."""
     if not (text := asked.text("proxy-body-size").lower()):
         return {}
     if (match := _SIZE.fullmatch(text)) is None:
         asked.note("proxy-body-size", "expected a size such as 8m; any size is accepted")
         return {}
     size_bytes = int(match[1]) * _UNITS[match[2]]
+    # 0 means unlimited, and so does a size beyond the largest that the option accepts.
     is_limit = 0 < size_bytes <= kind_of(RouteSettings, "max_body").between[1]
     return {"max_body": show_size(size_bytes)} if is_limit else {}
 
 
 def _request_fields(asked: Annotations) -> dict[str, str]:
-    fields = {}
+    """Return the request headers that `upstream-vhost` and `x-forwarded-prefix` set."""
+    headers = {}
     for name, header in (("upstream-vhost", "Host"), ("x-forwarded-prefix", "X-Forwarded-Prefix")):
         value = asked.text(name)
-        # ingress-nginx sends the prefix only if it rewrites paths.
-        is_moot = (
+        # Pods get the client's `Host` anyway, and ingress-nginx sends the prefix only if it
+        # rewrites paths.
+        has_no_effect = (
             _ASKED_HOST.fullmatch(value) if header == "Host" else not asked.has("rewrite-target")
         )
-        if not value or is_moot:
+        if not value or has_no_effect:
             continue
-        if {*"${"} & {*value} or fault_of(RouteSettings, "headers.set_request", {header: value}):
-            # Another `Host` may select another site of the pods.
+
+        has_variable = {*"${"} & {*value}  # `$` as in nginx, or `{` as in meshlb's placeholders.
+        if has_variable or fault_of(RouteSettings, "headers.set_request", {header: value}):
+            # Without the intended `Host`, clients may reach another site of the pods, so it counts
+            # as an access rule.
             asked.note(
                 name, "expected printable text without variables", is_access_rule=header == "Host"
             )
         else:
-            fields[header] = value
-    return fields
+            headers[header] = value
+    return headers

@@ -1,4 +1,4 @@
-"""Translates the annotations about the pods of a Service into the options of a pool."""
+"""Translates annotations into the options of a pool: protocol, balancing, affinity, time-outs."""
 
 import re
 from typing import Final
@@ -20,7 +20,7 @@ from meshlb.kubernetes.translation.objects import (
 from meshlb.kubernetes.translation.shared_key import shared_pool
 
 PAUSE_S: Final = 60.0
-"""How long a body may pause by default, in ingress-nginx and at a listener."""
+"""How long the transfer of a body may stall by default, both in ingress-nginx and in meshlb."""
 
 _PROTOCOLS: Final[dict[str, Options]] = {
     "HTTP": {},
@@ -28,15 +28,24 @@ _PROTOCOLS: Final[dict[str, Options]] = {
     "GRPC": {"protocol": "h2"},
     "GRPCS": {"protocol": "h2", "tls": {"verify": False}},
 }
+"""The pool options for each value of `backend-protocol`."""
 
 _TIMEOUTS: Final = {
     "proxy-connect-timeout": "connect_timeout",
     "proxy-read-timeout": "response_timeout",
 }
+"""Maps annotations for time-outs to the options of a pool."""
 
 
 def pool_of(asked: Annotations, *, is_reviewed: bool = False) -> Options:
-    """Return the options for the pools of an object, without their backends."""
+    """Return the options for the pools of an Ingress, without their backends.
+
+    Args:
+        is_reviewed: whether this is for `meshlb import`, and not for a running node.
+
+    Raises:
+        RejectedError: the pods cannot be reached in the way that the Ingress asks for.
+    """
     pool = {**_protocol(asked), **_balance(asked, is_reviewed=is_reviewed)}
     for name, option in _TIMEOUTS.items():
         if seconds := asked.number(name):
@@ -50,38 +59,46 @@ def pool_of(asked: Annotations, *, is_reviewed: bool = False) -> Options:
 
 
 def _stream_timeout(asked: Annotations) -> Options:
-    """Return the longest pause in a body, which nginx limits for each direction."""
+    """Return the option `stream_timeout`, the longest that the transfer of a body may stall.
+
+    nginx has a time-out for each direction, and meshlb has one for both. The send time-out is used
+    only if it exceeds both the read time-out and the default.
+    """
     read_s = asked.number("proxy-read-timeout")
     send_s = asked.number("proxy-send-timeout")
     if send_s and send_s > max(read_s or 0, PAUSE_S):
         return {"stream_timeout": _duration(asked, "proxy-send-timeout", "stream_timeout", send_s)}
     if read_s:
-        most_s = kind_of(PoolSettings, "stream_timeout").between[1]
-        return {"stream_timeout": show_duration(min(read_s, most_s))}
+        limit_s = kind_of(PoolSettings, "stream_timeout").between[1]
+        return {"stream_timeout": show_duration(min(read_s, limit_s))}
     return {}
 
 
 def _duration(asked: Annotations, name: str, option: str, seconds: int) -> str:
-    most = kind_of(PoolSettings, option).between[1]
-    # The kernel gives up connecting at about this time anyway.
-    if seconds > most and option != "connect_timeout":
-        asked.note(name, f"is shortened to {show_duration(most)}")
-    return show_duration(min(seconds, most))
+    """Format `seconds`, from the annotation `name`, as a duration within the limit of `option`."""
+    limit_s = kind_of(PoolSettings, option).between[1]
+    # A shortened connect time-out needs no warning: the kernel gives up at about that time anyway.
+    if seconds > limit_s and option != "connect_timeout":
+        asked.note(name, f"is shortened to {show_duration(limit_s)}")
+    return show_duration(min(seconds, limit_s))
 
 
 def _protocol(asked: Annotations) -> Options:
-    name = asked.text("backend-protocol").upper() or "HTTP"
-    if name == "FCGI":
-        raise RejectedError("backend-protocol", "meshlb does not speak FastCGI", name)
-    if name not in _PROTOCOLS:
+    """Return the pool options for `backend-protocol` and `proxy-ssl-*`."""
+    protocol = asked.text("backend-protocol").upper() or "HTTP"
+    if protocol == "FCGI":
+        raise RejectedError("backend-protocol", "meshlb does not speak FastCGI", protocol)
+    if protocol not in _PROTOCOLS:
         asked.note("backend-protocol", f"expected one of {', '.join(_PROTOCOLS)}; pods get HTTP")
-    pool = _PROTOCOLS.get(name, {})
+    pool = _PROTOCOLS.get(protocol, {})
+
+    # If pods are to be verified by this Secret, `Annotations` has already reported it.
     if "tls" in pool and asked.has("proxy-ssl-secret") and not asked.unenforced:
         asked.note("proxy-ssl-secret", "meshlb shows pods no certificate")
-    verifies = asked.text("proxy-ssl-verify") == "on"
+    verifies_pods = asked.text("proxy-ssl-verify") == "on"
     if "tls" not in pool:
         return pool
-    if not verifies:
+    if not verifies_pods:
         return {**pool, "tls": {"verify": False, **_unverified_name(asked)}}
     tls = {}
     if server_name := asked.text("proxy-ssl-name"):
@@ -92,7 +109,7 @@ def _protocol(asked: Annotations) -> Options:
 
 
 def _unverified_name(asked: Annotations) -> Options:
-    """Return the server name that is sent to pods whose certificates are not verified."""
+    """Return the TLS option `server_name` (SNI) for pods whose certificates are not verified."""
     if not (name := asked.text("proxy-ssl-name")):
         return {}
     if asked.text("proxy-ssl-server-name") != "on":
@@ -106,11 +123,16 @@ def _unverified_name(asked: Annotations) -> Options:
 
 
 def _balance(asked: Annotations, *, is_reviewed: bool) -> Options:
-    """Return how pods are chosen: by a shared key, or else a cookie, a hash or the method."""
-    if shared := shared_pool(asked):
+    """Return the pool options that choose a pod for a request.
+
+    In order of precedence, they come from `meshlb.io/shared-key`, cookie affinity,
+    `upstream-hash-by` and `load-balance`. With cookie affinity, `load-balance` still places new
+    sessions.
+    """
+    if shared_key_options := shared_pool(asked):
         for name in filter(asked.has, ("affinity", "upstream-hash-by", "load-balance")):
             asked.note(name, f"has no effect next to `{SHARED_KEY}`")
-        return shared
+        return shared_key_options
     pool: Options = {}
     if asked.text("affinity") == "cookie":
         pool["sticky"] = [_cookie(asked)]
@@ -119,8 +141,8 @@ def _balance(asked: Annotations, *, is_reviewed: bool) -> Options:
         asked.note("affinity", "expected cookie; ignored")
     if pool and asked.has("upstream-hash-by"):
         asked.note("upstream-hash-by", f"has no effect next to `affinity`, {AS_IN_NGINX}")
-    if not pool and (hashed := _hash(asked, is_reviewed=is_reviewed)):
-        return {"balance": "rendezvous", **hashed}
+    if not pool and (hash_options := _hash(asked, is_reviewed=is_reviewed)):
+        return {"balance": "rendezvous", **hash_options}
     if (method := asked.text("load-balance")) in ("ewma", "least_conn"):
         pool["balance"] = "least-connections"
     elif method not in ("", "round_robin"):
@@ -129,16 +151,22 @@ def _balance(asked: Annotations, *, is_reviewed: bool) -> Options:
 
 
 def _hash(asked: Annotations, *, is_reviewed: bool) -> Options:
-    """Return the options for `upstream-hash-by`; empty if a pool cannot hash that key.
+    """Return the pool options for `upstream-hash-by`; empty if a pool cannot hash that key.
 
-    Only an import, which `is_reviewed`, takes the host, the path and combinations. At a running
-    node they would move the clients of objects that are served without them.
+    Only an import accepts the host, the path, or a combination of variables as the key. A running
+    node serves such Ingresses without that hash, so starting to apply it would move their clients.
     """
     if not (text := asked.text("upstream-hash-by")):
         return {}
-    is_plain = re.fullmatch(r"\w+", name := text.strip("${}"), re.ASCII)
-    is_served = is_reviewed or (is_plain and name not in ("document_uri", "host", "uri"))
-    keys = RequestVariables({}).keys_of(f"${name}" if is_plain else text) if is_served else ()
+    variable = text.strip("${}")
+    is_one_variable = re.fullmatch(r"\w+", variable, re.ASCII)
+    is_supported = is_reviewed or (
+        is_one_variable and variable not in ("document_uri", "host", "uri")
+    )
+    expression = f"${variable}" if is_one_variable else text
+    # The nginx importer converts the variables to session keys, such as a header or a cookie.
+    keys = RequestVariables({}).keys_of(expression) if is_supported else ()
+
     if not keys or any(
         key.note.startswith(NOT_STICKY) or (key.name and not _is_valid_name(key.by, key.name))
         for key in keys
@@ -150,11 +178,12 @@ def _hash(asked: Annotations, *, is_reviewed: bool) -> Options:
         asked.note("upstream-hash-by", keys[0].note)
     if keys[0].hash_by:
         return {"hash_by": keys[0].hash_by}
+    # Unlike a plain hash, a sticky rule moves no client when the Service is scaled.
     return {"sticky": [key.rule(show_duration(HASHED_TTL_S)) for key in keys]}
 
 
 def _note_moves(asked: Annotations) -> None:
-    """Note annotations that ask to move, or not to move, sessions differently from meshlb."""
+    """Warn about annotations that ask to move or keep sessions differently from meshlb."""
     if (mode := asked.text("affinity-mode")) == "balanced":
         asked.note("affinity-mode", "new pods get only new sessions, so that nobody loses one")
     elif mode not in ("", "persistent"):
@@ -166,32 +195,41 @@ def _note_moves(asked: Annotations) -> None:
 
 
 def _is_valid_name(by: str, name: str | None) -> bool:
-    names = KINDS[by].names
-    if name is None or names is None:
+    """Return whether `name` is valid in a sticky rule of the kind `by`, such as `cookie`."""
+    name_syntax = KINDS[by].names
+    if name is None or name_syntax is None:
         return True
-    return not fault_of(PoolSettings, "sticky.*.name", name) and bool(names.allow(name))
+    return not fault_of(PoolSettings, "sticky.*.name", name) and bool(name_syntax.allow(name))
 
 
 def _cookie(asked: Annotations) -> Options:
+    """Return the sticky rule for `affinity: cookie`, from the annotations `session-cookie-*`."""
     rule: Options = {"by": "cookie"}
     name = asked.text("session-cookie-name")
     if name and _is_valid_name("cookie", name):
         rule["name"] = name
     elif name:
         asked.note("session-cookie-name", "is not a valid name of a cookie; ignored")
-    # Browsers follow Max-Age if a cookie has both.
-    for lifetime in ("session-cookie-max-age", "session-cookie-expires"):
-        if seconds := asked.number(lifetime):
-            rule |= {"ttl": _duration(asked, lifetime, "sticky.*.ttl", seconds), "persistent": True}
+
+    # Browsers follow Max-Age if a cookie has both, so that annotation comes first.
+    for annotation in ("session-cookie-max-age", "session-cookie-expires"):
+        if seconds := asked.number(annotation):
+            rule |= {
+                "ttl": _duration(asked, annotation, "sticky.*.ttl", seconds),
+                "persistent": True,
+            }
             break
         if seconds == 0:
-            asked.note(lifetime, "browsers would delete the cookie at once; ignored")
+            asked.note(annotation, "browsers would delete the cookie at once; ignored")
+
     if asked.flag("session-cookie-secure"):
         rule["secure"] = True
     if (same_site := asked.text("session-cookie-samesite").lower()) in ("lax", "strict", "none"):
         rule["same_site"] = same_site
     elif same_site:
         asked.note("session-cookie-samesite", "expected Lax, Strict or None; ignored")
+
+    # Browsers accept a `__Host-` cookie only without a domain, and with the path `/`.
     if domain := asked.text("session-cookie-domain").removeprefix("."):
         if name.lower().startswith("__host-") or fault_of(PoolSettings, "sticky.*.domain", domain):
             asked.note("session-cookie-domain", "browsers would reject the cookie; ignored")

@@ -1,10 +1,11 @@
 """Turns the paths of a host (its locations) into ordered routes, for HTTP and for HTTPS.
 
-The paths of a rejected Ingress are *closed*: they answer 503. If `/admin` were simply left out,
-another object's `/` could lead to the same application without its login.
+The paths of a rejected Ingress answer 503. If its `/admin` were simply left out, another Ingress's
+`/` could lead to the same application without its login.
 
-If the rejected Ingress restricted the whole host, the host's other objects are closed too, except
-older ones of other namespaces. Paths below `/.well-known/acme-challenge` need no login or HTTPS.
+If the rejected Ingress restricted the whole host, the host's other Ingresses are rejected too,
+except older ones of other namespaces. Paths below `/.well-known/acme-challenge` need no login or
+HTTPS.
 """
 
 import re
@@ -26,152 +27,225 @@ from meshlb.kubernetes.translation.policy import blocked_networks, redirect_to
 from meshlb.kubernetes.translation.server_rewrites import rewritten_locations
 
 HIDING_ROUTES_MAX: Final = 32
-"""How many snippet routes are checked for hiding a path. The check is slow, and only for a note."""
+"""The most routes of a `server-snippet` that are checked for shadowing a path. The check is slow,
+and only leads to a warning.
+"""
 
 TO_HTTPS: Final = "https://{host}"
 _TWIN: Final = "from-to-www-redirect"
 
 
 def add_routes(host: Host) -> bool:
-    """Fill in the draft's routes. False means that an object was rejected, so call this again."""
+    """Fill in the HTTP and HTTPS routes of `host.draft`.
+
+    Return False if an Ingress was rejected in the process; the caller then has to call this again.
+    """
     _close_neighbours(host)
     if host.passed_to is not None and host.passed_to.rejected is not None:
         host.draft.passthrough = ""
-    served = [each for each in host.objects if each.rejected is None]
-    secure = [*_host_routes(host, served)]
-    plain, to_https, redirected = [*secure], _to_https(host), 0
-    count = 0
-    steps = [*_steps(host, served)]
-    location_rewrites.add_refusals(host, [routes for _, routes in steps])
-    for location, routes in steps:
-        secure += routes
-        count += location is not None
+    served = [ingress for ingress in host.objects if ingress.rejected is None]
+
+    https_routes = [*_host_routes(host, served)]
+    http_routes = [*https_routes]
+    to_https = _to_https(host)
+    redirected_count = 0
+    location_count = 0
+    route_groups = [*_steps(host, served)]
+    location_rewrites.add_refusals(host, [routes for _, routes in route_groups])
+    for location, routes in route_groups:
+        https_routes += routes
+        if location is not None:
+            location_count += 1
         if location is not None and _needs_https(host, location):
-            redirected += 1
+            redirected_count += 1
             options = {**location.match, **to_https}
-            plain.append(RouteDraft(location.owner.name, location.path.text, options, location))
+            http_routes.append(
+                RouteDraft(location.owner.name, location.path.text, options, location)
+            )
         else:
-            plain += routes
-    if host.draft.has_tls and 0 < redirected == count:
-        plain = [RouteDraft(host.locations[-1].owner.name, "/", to_https)]
-    named = [*_at_all_names(host, secure)]
-    demands = host.certificates
-    first = [RouteDraft(demands.owner, "/", each) for each in demands.for_tls] if demands else []
+            http_routes += routes
+
+    # If all locations redirect to HTTPS, one route can redirect the whole host.
+    if host.draft.has_tls and 0 < redirected_count == location_count:
+        http_routes = [RouteDraft(host.locations[-1].owner.name, "/", to_https)]
+
+    https_routes_with_host = [*_at_all_names(host, https_routes)]
+    requirements = host.certificates
+    certificate_routes = []
+    if requirements:
+        certificate_routes = [
+            RouteDraft(requirements.owner, "/", route) for route in requirements.for_tls
+        ]
     host.draft.secure = [
-        *misdirected(host, [*_at_all_names(host, first), *named]),
+        *misdirected(host, [*_at_all_names(host, certificate_routes), *https_routes_with_host]),
         *_twin(host, "https"),
     ]
+    # If nothing is redirected, HTTP shares the route objects of HTTPS, which are validated once.
     host.draft.plain = [
-        *(_at_all_names(host, plain) if redirected else named),
+        *(_at_all_names(host, http_routes) if redirected_count else https_routes_with_host),
         *_twin(host, "http"),
     ]
-    return all(each.rejected is None for each in served)
+    return all(ingress.rejected is None for ingress in served)
 
 
 def _steps(
     host: Host, served: Sequence[HostObject]
 ) -> Iterator[tuple[Location | None, list[RouteDraft]]]:
-    """Yield each location with its routes, and between them the routes that belong to none."""
-    waiting = []
-    around = None
-    rewritten = []
-    earlier: list[RouteDraft] = []
-    host.first_with(snippets.SERVER)
-    if server := next((each for each in served if snippets.SERVER in each.snippets), None):
-        own, around = snippets.split_at_pods(server.snippets[snippets.SERVER])
-        waiting = [RouteDraft(server.name, "/", each) for each in own]
-        rewritten = [*rewritten_locations(host, server)]
-    by_patterns = server is not None and _opens_by_patterns(host, server)
+    """Yield the host's routes in order, in groups of (location, its routes).
+
+    The location is None for routes that belong to none, such as those of the `server-snippet` (raw
+    nginx directives for the whole host). These are placed between the locations, by precedence.
+    `served` has the Ingresses that are not rejected.
+    """
+    # The snippet's routes that come before its first route to the pods, and are not yet yielded.
+    pending = []
+    wrapping_routes = None  # Its other routes, which are merged into those of each location.
+    rewritten = []  # The locations for the snippet's rewrites, which are tried first.
+    yielded: list[RouteDraft] = []
+    host.first_with(snippets.SERVER)  # Called only to warn the Ingresses with a later snippet.
+    snippet_owner = next(
+        (ingress for ingress in served if snippets.SERVER in ingress.snippets), None
+    )
+    if snippet_owner:
+        leading_routes, wrapping_routes = snippets.split_at_pods(
+            snippet_owner.snippets[snippets.SERVER]
+        )
+        pending = [RouteDraft(snippet_owner.name, "/", route) for route in leading_routes]
+        rewritten = [*rewritten_locations(host, snippet_owner)]
+    regex_paths_win = snippet_owner is not None and _opens_by_patterns(host, snippet_owner)
+
     for index, location in enumerate((*rewritten, *host.locations)):
         owner = location.owner
-        text = location.path.text
-        if server is not None and index >= len(rewritten):
-            positions = snippets.preceding([each.options for each in waiting], location)
-            ahead = [waiting[at] for at in sorted(positions)]
-            waiting = [each for at, each in enumerate(waiting) if at not in positions]
-            earlier += ahead[: HIDING_ROUTES_MAX - len(earlier)]
-            kept = [*_kept_refusals(server, waiting, location, by_patterns=by_patterns)]
-            if kept or (location.match and any(snippets.hides(e.options, text) for e in earlier)):
-                advice = f"the `server-snippet` of {server.name} matches it too, and comes first"
-                owner.annotations.add(Finding(f"path {text}", advice))
-            yield None, ahead + kept
+        path_text = location.path.text
+        if snippet_owner is not None and index >= len(rewritten):
+            # First yield those routes of the snippet that take precedence over this location.
+            positions = snippets.preceding([route.options for route in pending], location)
+            ahead = [pending[position] for position in sorted(positions)]
+            pending = [route for position, route in enumerate(pending) if position not in positions]
+            yielded += ahead[: HIDING_ROUTES_MAX - len(yielded)]
+            refusals = [
+                *_kept_refusals(snippet_owner, pending, location, by_patterns=regex_paths_win)
+            ]
+            is_shadowed = refusals or (
+                location.match
+                and any(snippets.hides(route.options, path_text) for route in yielded)
+            )
+            if is_shadowed:
+                advice = (
+                    f"the `server-snippet` of {snippet_owner.name} matches it too, and comes first"
+                )
+                owner.annotations.add(Finding(f"path {path_text}", advice))
+            yield None, ahead + refusals
+
         try:
-            routes = _routes_at(host, location, around)
+            routes = _routes_at(host, location, wrapping_routes)
         except RejectedError as error:
             owner.rejected = error.finding
         else:
-            yield location, [RouteDraft(owner.name, text, each, location) for each in routes]
-    yield None, waiting
-    unplaced = (each for each in host.objects if each.is_unplaced)
-    if closing := next((e for e in unplaced if not is_solver(host.name, e.ingress)), None):
-        yield None, [RouteDraft(closing.name, "/", CLOSED)]
+            yield location, [RouteDraft(owner.name, path_text, route, location) for route in routes]
+    yield None, pending
+
+    # If a rejected Ingress has paths without a route, all unmatched requests get 503. One that only
+    # answers ACME challenges does not count.
+    unrouted = (ingress for ingress in host.objects if ingress.is_unplaced)
+    cause = next(
+        (ingress for ingress in unrouted if not is_solver(host.name, ingress.ingress)), None
+    )
+    if cause:
+        yield None, [RouteDraft(cause.name, "/", CLOSED)]
 
 
 def _kept_refusals(
-    server: HostObject, waiting: Sequence[RouteDraft], location: Location, *, by_patterns: bool
+    snippet_owner: HostObject,
+    pending: Sequence[RouteDraft],
+    location: Location,
+    *,
+    by_patterns: bool,
 ) -> Iterator[RouteDraft]:
-    """Yield the snippet's refusals among `waiting` that still apply to this longer path.
+    """Yield the refusals of a `server-snippet` that apply to `location` despite its longer path.
 
-    Only the snippet's own namespace may exempt a path from a refusal.
+    In nginx, a longer path is an exception to the refusal of a prefix. Here, only the snippet's own
+    namespace may make such an exception.
+
+    Args:
+        pending: the snippet's routes that come after `location`.
+        by_patterns: whether a path that is a regular expression can be an exception too.
     """
-    is_own = location.owner.name.namespace == server.name.namespace
-    if is_own and (by_patterns or "path_regex" not in location.match):
+    is_same_namespace = location.owner.name.namespace == snippet_owner.name.namespace
+    if is_same_namespace and (by_patterns or "path_regex" not in location.match):
         return
-    for each in waiting:
-        if "refuse" in each.options and snippets.overlaps(each.options, location):
-            yield each._replace(options=snippets.with_condition(each.options, location.match))
+    for route in pending:
+        if "refuse" in route.options and snippets.overlaps(route.options, location):
+            yield route._replace(options=snippets.with_condition(route.options, location.match))
 
 
-def _opens_by_patterns(host: Host, server: HostObject) -> bool:
-    """Return whether paths that are regular expressions can beat the prefixes of a snippet.
+def _opens_by_patterns(host: Host, snippet_owner: HostObject) -> bool:
+    """Return whether regex paths can take precedence over the prefixes of a `server-snippet`.
 
-    They match more than plain paths, so it is not enough that another namespace asks for them.
-    nginx does not try them below a prefix with `^~`.
+    They match more than plain paths, so the snippet's own namespace has to ask for them, not just
+    another one. nginx does not try regular expressions below a prefix that is marked with `^~`.
     """
-    own = (each for each in host.objects if each.name.namespace == server.name.namespace)
-    return "^~" not in server.annotations.text(snippets.SERVER) and any(
-        each.wants_expression(path.text) for each in own for path in each.paths
+    in_namespace = (
+        ingress
+        for ingress in host.objects
+        if ingress.name.namespace == snippet_owner.name.namespace
+    )
+    return "^~" not in snippet_owner.annotations.text(snippets.SERVER) and any(
+        ingress.wants_expression(path.text) for ingress in in_namespace for path in ingress.paths
     )
 
 
 def _to_https(host: Host) -> Options:
+    """Return the route options that redirect to HTTPS, with status 308 by default."""
     status = host.config.values.get("http-redirect-code", "")
-    chosen = {"redirect_status": int(status)} if status in ("301", "302", "307") else {}
-    return {"redirect": TO_HTTPS, **chosen}
+    status_option = {"redirect_status": int(status)} if status in ("301", "302", "307") else {}
+    return {"redirect": TO_HTTPS, **status_option}
 
 
 def _needs_https(host: Host, location: Location) -> bool:
+    """Return whether plain HTTP requests for a location are redirected to HTTPS."""
     return (
         host.wants_https(location.owner)
-        and not location.owner.policy.redirect
+        and not location.owner.policy.redirect  # The Ingress's own redirect comes first.
         and not host.is_exempt(location, "no-tls-redirect-locations")
     )
 
 
 def _host_routes(host: Host, served: Sequence[HostObject]) -> Iterator[RouteDraft]:
-    """Yield the routes that come before all locations."""
+    """Yield the routes before all locations: `block-cidrs`, `auth-tls-match-cn` and `app-root`."""
     if served and (blocked := blocked_networks(host.config)):
         yield RouteDraft(served[0].name, "/", {"from": blocked, "refuse": 403})
-    if (demands := host.certificates) is not None:
-        yield from (RouteDraft(demands.owner, "/", each) for each in demands.for_all)
-    for each in served:
-        if not (root := each.annotations.text("app-root")) or root == "/":
+    if (requirements := host.certificates) is not None:
+        yield from (RouteDraft(requirements.owner, "/", route) for route in requirements.for_all)
+
+    # The oldest valid `app-root` applies. It redirects requests for exactly `/`.
+    for ingress in served:
+        app_root = ingress.annotations.text("app-root")
+        if not app_root or app_root == "/":
             continue
         try:
-            options = redirect_to("app-root", root if root.startswith("/") else "$")
+            # Anything but a path is replaced by `$`, which `redirect_to` rejects.
+            options = redirect_to("app-root", app_root if app_root.startswith("/") else "$")
         except RejectedError:
-            each.annotations.note("app-root", "expected a path without variables; ignored")
+            ingress.annotations.note("app-root", "expected a path without variables; ignored")
         else:
             options |= {"path": "/", "exact": True, "redirect_status": 302}
-            yield RouteDraft(each.name, "/", options)
-            for other in served[served.index(each) :]:
-                if other.annotations.text("app-root") not in ("", root):
-                    other.annotations.note("app-root", f"that of {each.name} applies to the host")
+            yield RouteDraft(ingress.name, "/", options)
+            for other in served[served.index(ingress) :]:
+                if other.annotations.text("app-root") not in ("", app_root):
+                    other.annotations.note(
+                        "app-root", f"that of {ingress.name} applies to the host"
+                    )
             break
 
 
-def _routes_at(host: Host, location: Location, around: list[Options] | None) -> list[Options]:
-    """Return the routes of a location; `around` are those of the host's `server-snippet`."""
+def _routes_at(
+    host: Host, location: Location, wrapping_routes: list[Options] | None
+) -> list[Options]:
+    """Return the routes of a location; raise `RejectedError` if a snippet conflicts with them.
+
+    `wrapping_routes` are the routes of the host's `server-snippet` that apply within each location.
+    """
     owner = location.owner
     match = location.match
     policy = owner.policy
@@ -179,57 +253,78 @@ def _routes_at(host: Host, location: Location, around: list[Options] | None) -> 
         return [{**match, **CLOSED}]
     if policy.redirect:
         return [_redirecting(match, policy.redirect)]
-    if "redirect" in location.target:
+    if "redirect" in location.target:  # Its `rewrite-target` is a URL.
         return [_redirecting(match, location.target)]
+
     needs_login = not host.is_exempt(location, "no-auth-locations")
     routes = list(policy.routes(location.target, needs_login=needs_login))
-    if (snippet := owner.snippets.get(snippets.LOCATION)) is not None:
-        routes = snippets.combined(snippets.LOCATION, snippet, routes, policy.login)
-    if around is not None:
-        routes = snippets.combined(snippets.SERVER, around, routes, policy.login)
-    routes = [{**each, **policy.cors} for each in _with_canary(location, routes)]
+    if (snippet_routes := owner.snippets.get(snippets.LOCATION)) is not None:
+        routes = snippets.combined(snippets.LOCATION, snippet_routes, routes, policy.login)
+    if wrapping_routes is not None:
+        routes = snippets.combined(snippets.SERVER, wrapping_routes, routes, policy.login)
+
+    routes = [{**route, **policy.cors} for route in _with_canary(location, routes)]
     if host.certificates is not None:
         routes = list(map(host.certificates.telling, routes))
-    return [route for each in routes if (route := snippets.within(match, each)) is not None]
+    return [limited for route in routes if (limited := snippets.within(match, route)) is not None]
 
 
 def _at_all_names(host: Host, routes: Sequence[RouteDraft]) -> Iterator[RouteDraft]:
+    """Yield `routes` once for the host's name and once for each alias, with the option `host`."""
     for name in (host.name, *host.aliases):
-        for each in routes:
-            if not name:
-                yield each
-            elif each.options.get("host", name) == name:
-                yield each._replace(options={"host": name, **each.options})
+        for route in routes:
+            if not name:  # The catch-all host needs no condition.
+                yield route
+            elif route.options.get("host", name) == name:  # A snippet may name one host.
+                yield route._replace(options={"host": name, **route.options})
 
 
 def _twin(host: Host, scheme: str) -> Iterator[RouteDraft]:
-    """Yield the route that redirects to the host from its name with or without `www.`."""
+    """Yield the route for `from-to-www-redirect`, if an Ingress asks for it.
+
+    It redirects `www.example.com` to the host `example.com`, or the other way round.
+    """
     name = host.name
-    owner = next((e for e in host.objects if not e.rejected and e.annotations.flag(_TWIN)), None)
-    twin = name.removeprefix("www.") if name.startswith("www.") else f"www.{name}"
-    if owner and name and "*" not in name and not fault_of(RouteSettings, "host", twin):
-        options = {**_to_https(host), "host": twin, "redirect": f"{scheme}://{name}"}
+    owner = next(
+        (
+            ingress
+            for ingress in host.objects
+            if not ingress.rejected and ingress.annotations.flag(_TWIN)
+        ),
+        None,
+    )
+    other_name = name.removeprefix("www.") if name.startswith("www.") else f"www.{name}"
+    if owner and name and "*" not in name and not fault_of(RouteSettings, "host", other_name):
+        # The redirect has the same status as that to HTTPS.
+        options = {**_to_https(host), "host": other_name, "redirect": f"{scheme}://{name}"}
         yield RouteDraft(owner.name, "/", options)
     elif owner:
         owner.annotations.note(_TWIN, "needs a host without a wildcard; ignored")
 
 
 def _close_neighbours(host: Host) -> None:
-    """Reject the objects through which clients could bypass a rejected object's access rule.
+    """Reject the Ingresses through which clients could bypass a rejected Ingress's access rule.
 
-    Older objects of other namespaces stay: they do not lead to that namespace's Services.
+    These are all Ingresses of its namespace and, if the rule is for the whole host, all newer ones.
+    Older Ingresses of other namespaces stay: they do not lead to that namespace's Services.
     """
-    namespaces: dict[str, HostObject] = {}
-    for each in host.objects:
-        if each.rejected and (each.restricts_host or (each.is_unplaced and each.restricts_access)):
-            namespaces.setdefault(each.name.namespace, each)
-    whole_host = None
-    for each in host.objects if namespaces else ():
-        if each.rejected is not None:
-            whole_host = whole_host or (each if each.restricts_host else None)
-        elif restricting := whole_host or namespaces.get(each.name.namespace):
-            subject = f"{restricting.name} restricts access to all of {host.name or 'any host'}"
-            each.rejected = Finding(subject, "it is rejected, so this object is closed too")
+    cause_by_namespace: dict[str, HostObject] = {}
+    for ingress in host.objects:
+        # A rule for certain paths is a danger only if some of these paths have no 503 route.
+        if ingress.rejected and (
+            ingress.restricts_host or (ingress.is_unplaced and ingress.restricts_access)
+        ):
+            cause_by_namespace.setdefault(ingress.name.namespace, ingress)
+    if not cause_by_namespace:
+        return
+
+    host_wide_cause = None
+    for ingress in host.objects:
+        if ingress.rejected is not None:
+            host_wide_cause = host_wide_cause or (ingress if ingress.restricts_host else None)
+        elif cause := host_wide_cause or cause_by_namespace.get(ingress.name.namespace):
+            subject = f"{cause.name} restricts access to all of {host.name or 'any host'}"
+            ingress.rejected = Finding(subject, "it is rejected, so this object is closed too")
 
 
 def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]:
@@ -238,19 +333,23 @@ def _with_canary(location: Location, routes: list[Options]) -> Iterator[Options]
         if location.canary is None or route.get("pool") != location.target["pool"]:
             yield route
         else:
-            canary, pool = location.canary
-            rules = location.owner.pool_at(location.path).get("sticky", ())
-            has_keys = any(rule["by"] != "cookie" for rule in rules)
-            yield from canary.routes(route, pool, has_keys=has_keys)
+            canary, canary_pool = location.canary
+            sticky_rules = location.owner.pool_at(location.path).get("sticky", ())
+            has_non_cookie_affinity = any(rule["by"] != "cookie" for rule in sticky_rules)
+            yield from canary.routes(route, canary_pool, has_keys=has_non_cookie_affinity)
 
 
 def _redirecting(match: Options, redirect: Options) -> Options:
-    """Return the route for a redirect, whose own expression captures the whole path."""
+    """Return the route that applies the options `redirect` to the paths of `match`.
+
+    A redirect that appends the request's path has its own `path_regex`, which captures that path.
+    It is then replaced by one regex that both matches the location and captures the path.
+    """
     if "path_regex" not in redirect or not match:
         return {**match, **redirect}
     if "path_regex" in match:
         expression = f"(?i)^/((?:{match['path_regex'].removeprefix('(?i)^/')}).*)"
     else:
-        ending = "" if match.get("exact") else "(?:/.*)?"
-        expression = f"^/({re.escape(match['path'][1:])}{ending})$"
+        subpaths = "" if match.get("exact") else "(?:/.*)?"
+        expression = f"^/({re.escape(match['path'][1:])}{subpaths})$"
     return {**redirect, "path_regex": expression}

@@ -1,7 +1,8 @@
 """Translates the `rewrite` directives of a `server-snippet` that change the path of a request.
 
 nginx applies them before it chooses a location, so the access rules and the Service are those of
-the new path. Each one becomes a copy of that location, which matches the old path.
+the new path. meshlb chooses a route by the original path. So each rewrite becomes a copy of the
+location that gets the new path, changed to match the old path.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,46 +20,60 @@ _PATH_OPTIONS: Final = ("path", "path_regex", "also", "unless", "rewrite")
 _LEFT_OUT: Final = "meshlb cannot tell in advance which location gets the new path; left out"
 
 
-def rewritten_locations(host: Host, server: HostObject) -> Iterator[Location]:
-    """Yield the locations for the rewrites of the host's `server-snippet`, in their order."""
-    rewrites = snippets.rewrites_in(server.annotations.text(snippets.SERVER))
-    for index, each in enumerate(rewrites):
-        has_flag = len(each.words) > 2  # A flag such as `last` skips the later rewrites.
-        later = () if has_flag else rewrites[index + 1 :]
-        if (location := _location_for(host, server, each, later)) is not None:
+def rewritten_locations(host: Host, snippet_owner: HostObject) -> Iterator[Location]:
+    """Yield a location for each rewrite in a `server-snippet`, in order, or else add a warning."""
+    rewrites = snippets.rewrites_in(snippet_owner.annotations.text(snippets.SERVER))
+    for index, rewrite in enumerate(rewrites):
+        has_flag = len(rewrite.words) > 2  # A flag such as `last` skips the later rewrites.
+        later_rewrites = () if has_flag else rewrites[index + 1 :]
+        if (location := _location_for(host, snippet_owner, rewrite, later_rewrites)) is not None:
             yield location
         else:
-            advice = f"{each.text}: {_LEFT_OUT}"
-            server.annotations.add(Finding(snippets.SERVER, advice, line=each.place.line))
+            advice = f"{rewrite.text}: {_LEFT_OUT}"
+            snippet_owner.annotations.add(Finding(snippets.SERVER, advice, line=rewrite.place.line))
 
 
 def _location_for(
-    host: Host, server: HostObject, rewrite: Directive, later: Sequence[Directive]
+    host: Host, snippet_owner: HostObject, rewrite: Directive, later_rewrites: Sequence[Directive]
 ) -> Location | None:
-    """Return the location for a rewrite; `later` are those that nginx applies to its result."""
-    patterns = [each.value for each in (rewrite, *later)]
-    if any(fault_of(RouteSettings, "path_regex", each) for each in patterns):
+    """Return the location for a rewrite; None unless its destination is certain in advance.
+
+    `later_rewrites` are those that nginx goes on to apply to the new path.
+    """
+    regexes = [directive.value for directive in (rewrite, *later_rewrites)]
+    if any(fault_of(RouteSettings, "path_regex", regex) for regex in regexes):
         return None
-    match, *later_matches = ({"path_regex": each} for each in patterns)
+    match, *later_matches = ({"path_regex": regex} for regex in regexes)
     expression = path_expression(rewrite.value)
     options = expression and expression.rewrite_to(rewrite.words[1])
     if not options:
-        return None
+        return None  # A route cannot express this regex or replacement.
+
+    # Give up if a later rewrite or one of the snippet's own routes may catch the new path.
     new_path = options["rewrite"].partition("?")[0]
-    early_routes, late_routes = snippets.split_at_pods(server.snippets[snippets.SERVER])
+    leading_routes, wrapping_routes = snippets.split_at_pods(
+        snippet_owner.snippets[snippets.SERVER]
+    )
     has_captures = "{" in new_path
-    if has_captures:  # Only a location that gets every path is certain to get this one.
-        if early_routes or later_matches or [each.match for each in host.locations] != [{}]:
+    if has_captures:
+        # The new path varies, so the host has to have a single location that matches all paths.
+        if leading_routes or later_matches or [other.match for other in host.locations] != [{}]:
             return None
-    elif any(locations.matches(each, new_path) for each in (*later_matches, *early_routes)):
+    elif any(locations.matches(route, new_path) for route in (*later_matches, *leading_routes)):
         return None
-    has_app_root = any(each.annotations.has("app-root") for each in host.objects)
+
+    # `app-root` redirects requests for `/`, so neither the old nor the new path may be `/`.
+    has_app_root = any(ingress.annotations.has("app-root") for ingress in host.objects)
     if has_app_root and (new_path == "/" or has_captures or locations.matches(match, "/")):
         return None
-    location = next((e for e in host.locations if locations.matches(e.match, new_path)), None)
+
+    location = next(
+        (other for other in host.locations if locations.matches(other.match, new_path)), None
+    )
+    # The location has to lead to a pool, without a rewrite of its own.
     if location is None or location.target.keys() != {"pool"}:
         return None
-    if _depend_on_path([*late_routes, *location.owner.snippets.get(snippets.LOCATION, ())]):
+    if _depend_on_path([*wrapping_routes, *location.owner.snippets.get(snippets.LOCATION, ())]):
         return None
     return replace(location, match=match, target={**location.target, "rewrite": options["rewrite"]})
 

@@ -1,7 +1,7 @@
 """Lets an Ingress without sticky sessions inherit them from another one with the same pods.
 
 In ingress-nginx, affinity belongs to a port of a Service. If `/app` has `affinity: cookie` and
-another object's `/api` uses the same port, both honor the cookie, but only `/app` sets it.
+another Ingress's `/api` uses the same port, both honour the cookie, but only `/app` sets it.
 
 If a client's first requests reach the port by name and by number at once, it may get two sessions.
 """
@@ -13,53 +13,71 @@ from meshlb.kubernetes.translation.objects import SERVICE_UPSTREAM, Finding, Opt
 
 
 def share_affinity(host: Host) -> None:
-    """Fill in `HostObject.inherited`, from the oldest object with affinity for each port."""
-    sticky: dict[tuple[str, ...], HostObject] = {}
-    others: list[HostObject] = []
-    for each in host.objects if len(host.objects) > 1 or host.objects[0].ingress.affinity else ():
-        with suppress(RejectedError):  # It is raised again for the object's first path.
-            if each.rejected is not None or each.policy.redirect:
+    """Let Ingresses without affinity inherit it from the oldest sticky one with the same pods."""
+    sticky_owner_by_pods: dict[tuple[str, ...], HostObject] = {}
+    non_sticky: list[HostObject] = []
+    # A host's only Ingress can inherit only from other hosts, through `HostIngress.affinity`.
+    if len(host.objects) <= 1 and not host.objects[0].ingress.affinity:
+        return
+
+    for ingress in host.objects:
+        # Invalid pool options raise again later, when the Ingress's first path gets its pool.
+        with suppress(RejectedError):
+            if ingress.rejected is not None or ingress.policy.redirect:
                 continue
-            if "sticky" in each.pool:
-                for pods in _pods_of(each).values():
-                    sticky.setdefault(pods, each)
-            elif not each.pool.keys() & {SERVICE_UPSTREAM, "hash_by"}:
-                others.append(each)
-                each.inherited.update((each.ingress.affinity or {}).items())
-    for each in others if sticky else ():
-        for key, pods in _pods_of(each).items():
-            if (first := sticky.get(pods)) is None:
-                continue
-            if host.surroundings.is_reviewed:
-                advice = f"has sticky sessions in {first.name}; use its pool to follow them here"
-                each.annotations.add(Finding(f"service {key[0]}", advice))
-            else:
-                each.inherited[key] = affinity_in(first.pool)
-    for each in others:
-        _keep_replaced_pools(host, each)
+            if "sticky" in ingress.pool:
+                for pods_key in _pods_of(ingress).values():
+                    sticky_owner_by_pods.setdefault(pods_key, ingress)
+            elif not ingress.pool.keys() & {SERVICE_UPSTREAM, "hash_by"}:
+                non_sticky.append(ingress)
+                ingress.inherited.update((ingress.ingress.affinity or {}).items())
+
+    # Affinity from this host replaces that from other hosts. An import only gives a warning.
+    if sticky_owner_by_pods:
+        for ingress in non_sticky:
+            for service_port, pods_key in _pods_of(ingress).items():
+                if (owner := sticky_owner_by_pods.get(pods_key)) is None:
+                    continue
+                if host.surroundings.is_reviewed:
+                    advice = (
+                        f"has sticky sessions in {owner.name}; use its pool to follow them here"
+                    )
+                    ingress.annotations.add(Finding(f"service {service_port[0]}", advice))
+                else:
+                    ingress.inherited[service_port] = affinity_in(owner.pool)
+
+    for ingress in non_sticky:
+        _keep_replaced_pools(host, ingress)
 
 
-def _keep_replaced_pools(host: Host, each: HostObject) -> None:
-    """Drop inherited affinity if the file defines the pool, as affinity would rename that pool."""
-    for key in [*filter(None, each.inherited)]:
-        if host.surroundings.is_replaced(each.ingress, *key, each.pool):
-            del each.inherited[key]
+def _keep_replaced_pools(host: Host, ingress: HostObject) -> None:
+    """Drop the inherited affinity of each pool that the node's configuration file overrides.
+
+    Affinity changes the name of a pool, so the pool of that name in the file would stop applying.
+    """
+    for service_port in [*filter(None, ingress.inherited)]:
+        if host.surroundings.is_replaced(ingress.ingress, *service_port, ingress.pool):
+            del ingress.inherited[service_port]
             advice = "its pool is in the nodes' file, so it follows no other object's affinity"
-            each.annotations.add(Finding(f"service {key[0]}", advice))
+            ingress.annotations.add(Finding(f"service {service_port[0]}", advice))
 
 
-def _pods_of(each: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:
-    """Return the namespace, name and port number for each Service and port that an object names."""
-    namespace = each.name.namespace
-    known = each.ingress.services
+def _pods_of(ingress: HostObject) -> dict[tuple[str, str], tuple[str, ...]]:
+    """Map each (Service, port) that an Ingress names to a key that identifies the pods behind it.
+
+    The key is (namespace, Service, port number), also if the Ingress refers to the port by name.
+    """
+    namespace = ingress.name.namespace
+    services = ingress.ingress.services
     return {
-        (name, port): (namespace, name, spellings_of(known.get(name, {}), port)[0])
-        for name, port in dict.fromkeys(services_in(each.ingress.spec))
+        (name, port): (namespace, name, spellings_of(services.get(name, {}), port)[0])
+        for name, port in dict.fromkeys(services_in(ingress.ingress.spec))
     }
 
 
 def affinity_in(pool: Options) -> Options:
     """Return the options with which another pool follows the sessions of a sticky `pool`."""
     if pool["sticky"][0]["by"] == "cookie":
+        # The other pool honours the cookie, but does not set it.
         return {"sticky": pool["sticky"], "begins_sessions": False}
     return {"sticky": pool["sticky"], "balance": pool["balance"]}

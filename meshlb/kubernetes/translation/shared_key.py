@@ -1,8 +1,8 @@
 """Reads `meshlb.io/shared-key`, which sends all clients with one key (a chat room) to one pod.
 
-Its value is a sticky rule as an inline TOML table without braces: `by = "query", name = "room"`.
-It may also have the pool's `balance`. The default is a hash with a long `ttl`, because pods keep
-closed documents in memory, so that a reopened one must return to its pod.
+Its value is a sticky rule as an inline TOML table without braces: `by = "query", name = "room"`. It
+may also set the pool's `balance`. The default is rendezvous hashing with a long `ttl`: pods keep
+closed documents in memory, so a document that is reopened must return to its pod.
 """
 
 import tomllib
@@ -14,7 +14,10 @@ from meshlb.kubernetes.translation.annotations import SHARED_KEY, Annotations
 from meshlb.kubernetes.translation.objects import Options, fault_of
 
 CHARACTERS_MAX: Final = 256
-"""The longest value, which also bounds its nesting and its expression. A longer one is noted."""
+"""The longest value of the annotation; a longer one is ignored with a warning.
+
+This also bounds the nesting depth of its TOML, and the size of its regular expression.
+"""
 
 _OPTIONS: Final = ("name", "regex", "ignore_case", "ttl", "save_time", "finish_time")
 _EXPECTED: Final = (
@@ -24,13 +27,13 @@ _EXPECTED: Final = (
 
 
 def shared_pool(asked: Annotations) -> Options | None:
-    """Return the options of the pool that an object asks for; None if it has no valid rule."""
+    """Return the pool options for `meshlb.io/shared-key`; None if it is missing or invalid."""
     if not (text := asked.text(SHARED_KEY)):
         return None
     try:
         rule = tomllib.loads(f"rule = {{{text}}}")["rule"] if len(text) <= CHARACTERS_MAX else {}
     except tomllib.TOMLDecodeError:
-        rule = {}
+        rule = {}  # An empty rule is reported as invalid below.
     balance = rule.pop("balance", "rendezvous")
     if fault := _fault_in(rule):
         asked.note(SHARED_KEY, f"{fault}; ignored")
@@ -44,11 +47,15 @@ def shared_pool(asked: Annotations) -> Options | None:
 
 
 def _fault_in(rule: Options) -> str:
+    """Return what is wrong with a sticky rule; empty if it is valid."""
     if rule.get("by") not in ("url-path", "query", "header") or rule.keys() - {"by", *_OPTIONS}:
         return _EXPECTED
     for option in _OPTIONS:
         if option in rule and (fault := fault_of(PoolSettings, f"sticky.*.{option}", rule[option])):
             return f"`{option}`: {fault}"
-    if (names := KINDS[rule["by"]].names) is None:
+
+    # A header or a query parameter needs a name, whereas the path has none.
+    name_syntax = KINDS[rule["by"]].names
+    if name_syntax is None:
         return "expected no `name` for a path" if "name" in rule else ""
-    return "" if "name" in rule and names.allow(rule["name"]) else "expected a valid `name`"
+    return "" if "name" in rule and name_syntax.allow(rule["name"]) else "expected a valid `name`"

@@ -1,16 +1,16 @@
 """Translates `configuration-snippet` and `server-snippet`, with the importer's reader for nginx.
 
-These annotations of an Ingress (the *object*) hold raw nginx directives. `routes_of` wraps them in
-a `server` block whose one location proxies to `_PODS`, a stand-in for the object's pods, and
-converts that block to meshlb routes. `combined` then puts the object's own routes in place of the
-stand-in. For example, `location /admin { deny all; }` becomes a *refusal* (a route with `refuse`)
-in front of the route to the pods. A directive that cannot be translated becomes a `Finding`, which
-is added to `asked`, the object's annotations; `is_access_rule` marks a lost access rule.
+These annotations of an Ingress hold raw nginx directives. `routes_of` wraps them in a `server`
+block whose one location proxies to `_PODS`, a placeholder for the Ingress's pods, and converts that
+block to meshlb routes. `combined` then puts the Ingress's own routes in place of the placeholder.
+For example, `location /admin { deny all; }` becomes a route that refuses requests, in front of the
+route to the pods. A directive that cannot be translated becomes a `Finding` (a warning) in the
+Ingress's `Annotations`.
 
-An exact or longer path wins over a prefix `location` of a `server-snippet`. If that location is a
-refusal, only paths from the snippet's own namespace can win, and regular expressions only if that
-namespace enables them and the snippet has no `^~`. Locations that are not prefixes come first, and
-a path that they hide gets a note.
+An exact or longer path of an Ingress wins over a prefix `location` of a `server-snippet`. If that
+location refuses requests, only paths from the snippet's own namespace can win, and regular
+expressions only if that namespace enables them and the snippet has no `^~`. Locations that are not
+prefixes come first, and a path that they shadow gets a warning.
 """
 
 import json
@@ -43,31 +43,37 @@ from meshlb.kubernetes.translation.policy import BUFFERS
 
 SNIPPET_CHARACTERS_MAX: Final = 65_536
 SNIPPET_ROUTES_MAX: Final = 512
-"""The longest snippet, and the most routes for it. Beyond them its object is rejected."""
+"""The longest snippet, and the most routes for it. Beyond either limit, its Ingress is rejected."""
 
 SERVER_REWRITES_MAX: Final = 32
-"""The most rewrites of paths in a `server-snippet`. With more, each one gets a note."""
+"""The most path rewrites in a `server-snippet`. With more, each gets a warning and is left out."""
 
 LOCATION: Final = "configuration-snippet"
 SERVER: Final = "server-snippet"
 ANNOTATIONS: Final = (LOCATION, SERVER)
 
 _RARE_QUOTING: Final = ("[]", "[^]", "[:", "\\Q")
-"""After these, `plain_beginning` may miscount parentheses, and so overlook an alternative."""
+"""Rare ways to quote characters in a regex.
+
+After these, `plain_beginning` may miscount parentheses, and so overlook an alternative.
+"""
 
 _PATH_OPTIONS: Final = ("path", "path_regex", "exact")
 _NOT_IN_ALSO: Final = ("also", "from", "not_from", "unless")
+"""The conditions of a route that cannot be nested in its option `also`."""
 _PODS: Final = "pods-of-the-ingress"
+"""The name of the placeholder upstream, and so of the pool, that stands for the Ingress's pods."""
 _TO_PODS: Final = f"proxy_pass http://{_PODS};"
 _SERVER: Final = (
     f"upstream {_PODS} {{ server 192.0.2.1; }} proxy_redirect off;"
     " server { proxy_set_header Host $host; "
 )
+"""The start of the nginx configuration around a snippet. The upstream's address is a dummy."""
 _FRAMES: Final = {
     LOCATION: ("location / { proxy_set_header Host $host; ", f"{_TO_PODS} }} }}"),
     SERVER: ("", f"location / {{ {_TO_PODS} }} }}"),
 }
-"""The text before and after each kind of snippet."""
+"""For each kind of snippet, the text before and after it that completes the `server` block."""
 
 _LISTEN: Final = {
     "http": "listen 80; ",
@@ -86,29 +92,35 @@ _in_capitals = re.compile(r"\$\{?([A-Z][A-Z0-9_]*)", re.ASCII).findall
 
 
 def routes_of(
-    name: str, ingress: HostIngress, asked: Annotations, surroundings: Surroundings
+    name: str, ingress: HostIngress, asked: Annotations, context: Surroundings
 ) -> list[Options]:
-    """Return the routes for the snippet in an annotation; see `combined`."""
-    plain = _routes_for("http", name, ingress, asked, surroundings)
+    """Return the routes for the snippet in the annotation `name`, or raise `RejectedError`.
+
+    Routes to the Ingress's pods have the placeholder pool `_PODS`, which `combined` replaces.
+    """
+    http_routes = _routes_for("http", name, ingress, asked, context)
     if not _depends_on_scheme(asked.text(name)):
-        return plain
+        return http_routes
     # The nginx reader treats `$scheme` and the like as constants, so read once per scheme.
-    secure = _routes_for("https", name, ingress, asked, surroundings)
-    if secure == plain:
-        return plain
-    halves = {"http": split_at_pods(plain), "https": split_at_pods(secure)}
+    https_routes = _routes_for("https", name, ingress, asked, context)
+    if https_routes == http_routes:
+        return http_routes
+
+    # Put the first halves of both schemes first, so that `split_at_pods` works on the result too.
+    halves_by_scheme = {"http": split_at_pods(http_routes), "https": split_at_pods(https_routes)}
     return [
         {**route, "scheme": scheme}
         for half in (0, 1)
-        for scheme, both in halves.items()
-        for route in both[half]
+        for scheme, halves in halves_by_scheme.items()
+        for route in halves[half]
         if route.get("scheme", scheme) == scheme
     ]
 
 
 def _routes_for(
-    scheme: str, name: str, ingress: HostIngress, asked: Annotations, surroundings: Surroundings
+    scheme: str, name: str, ingress: HostIngress, asked: Annotations, context: Surroundings
 ) -> list[Options]:
+    """Return the routes for the snippet in the annotation `name`, for clients with `scheme`."""
     text = asked.text(name)
     if len(text) > SNIPPET_CHARACTERS_MAX:
         raise RejectedError(name, f"expected at most {SNIPPET_CHARACTERS_MAX:,} characters")
@@ -117,37 +129,52 @@ def _routes_for(
     except (UnreadableError, RecursionError) as error:
         asked.add(Finding(name, f"left out: {error}", is_access_rule=bool(may_refuse(text))))
         return [{"pool": _PODS}]
-    # `server_rewrites` translates these directives, so drop the reader's notes about them.
-    elsewhere = tuple(f"{each.text}: " for each in rewrites_in(text)) if name == SERVER else ()
-    draft.lost = [each for each in draft.lost if not f"{each.what}: ".startswith(elsewhere)]
-    for each in _findings(name, draft, asked, is_reviewed=surroundings.is_reviewed):
-        if not each.advice.startswith(elsewhere):
-            asked.add(each)
+
+    # `server_rewrites` translates these directives, so drop the reader's warnings about them. Each
+    # warning begins with the text of its directive.
+    dropped_prefixes = (
+        tuple(f"{rewrite.text}: " for rewrite in rewrites_in(text)) if name == SERVER else ()
+    )
+    draft.lost = [rule for rule in draft.lost if not f"{rule.what}: ".startswith(dropped_prefixes)]
+    for finding in _findings(name, draft, asked, is_reviewed=context.is_reviewed):
+        if not finding.advice.startswith(dropped_prefixes):
+            asked.add(finding)
+
+    # Write the draft as a configuration file and parse that, to get its options as plain dicts.
     document = tomllib.loads(toml_text.written(draft, source=name))
-    listener, *others = document.get("listener", [{}])
+    listener, *extra_listeners = document.get("listener", [{}])
     routes = listener.get("routes", [])
     pools = document.get("pool", {})
     if len(routes) > SNIPPET_ROUTES_MAX:
         raise RejectedError(name, f"needs more than {SNIPPET_ROUTES_MAX} routes")
-    for options in (listener.get("tls", {}), *routes, *(p.get("tls", {}) for p in pools.values())):
-        if own := sorted(_OF_THE_NODE.intersection(options)):
-            advice = f"would need `{own[0]}`, but an Ingress may use nothing of the node's"
+    for options in (
+        listener.get("tls", {}),
+        *routes,
+        *(pool.get("tls", {}) for pool in pools.values()),
+    ):
+        if forbidden := sorted(_OF_THE_NODE.intersection(options)):
+            advice = f"would need `{forbidden[0]}`, but an Ingress may use nothing of the node's"
             raise RejectedError(name, advice)
-    unused = listener.keys() - {"name", "bind", "routes", "first_route_wins"}
-    unused |= pools.get(_PODS, {}).keys() - {"backend"}
-    for option in sorted(unused) + ["listen"] * len(others):
+
+    # Warn about options that the snippet has set on the listener or on the placeholder pool.
+    ignored_options = listener.keys() - {"name", "bind", "routes", "first_route_wins"}
+    ignored_options |= pools.get(_PODS, {}).keys() - {"backend"}
+    for option in sorted(ignored_options) + ["listen"] * len(extra_listeners):
         asked.add(Finding(name, f"a snippet cannot change `{option}` of a listener or a pool"))
+
     for route in routes:
+        # An `auth_request` for a path without its own `location` ends up at the placeholder.
         if _leads_to_pods(route.get("auth", {})):
             advice = (
                 "expected the `location` of its `auth_request` in the same snippet; put both into"
                 f" `{SERVER}`, or use `auth-url`"
             )
             raise RejectedError(name, advice)
+        # Add a real pool for each other backend that the snippet names.
         for options in (route, route.get("auth", {})):
             if options.get("pool", _PODS) != _PODS:
-                options["pool"] = surroundings.listed_pool(ingress, pools[options["pool"]])
-        if "host_regex" in route:  # The object gives the route its host.
+                options["pool"] = context.listed_pool(ingress, pools[options["pool"]])
+        if "host_regex" in route:  # The route gets `host` later, so move this condition to `also`.
             route |= with_condition(route, {"host_regex": route["host_regex"]})
             del route["host_regex"]
     return list(routes)
@@ -156,40 +183,55 @@ def _routes_for(
 def _findings(
     name: str, draft: Draft, asked: Annotations, *, is_reviewed: bool
 ) -> Iterator[Finding]:
-    """Yield the notes of a snippet, and its lost access rules.
+    """Yield the warnings for a snippet, including the access rules that could not be translated.
 
-    `is_reviewed` is true in an import, whose result an operator reads, and false in a running node.
-    If a directive might not be an access rule (`LostRule.is_doubt`), a node just adds a note. If a
-    rule applied only to certain paths, as a `rewrite` does, the node refuses requests for these
-    paths, rather than reject the object and with it the whole host.
+    The reader has collected those rules in `draft.lost`. This may also add routes to `draft` that
+    refuse the requests to which they applied.
+
+    Args:
+        is_reviewed: True in an import, whose result an operator reads; False in a running node.
     """
-    lost = draft.lost
+    lost_rules = draft.lost
     draft.lost = []
-    for rule in lost:
-        places = [each.conditions for each in rule.places() if isinstance(each, Requests)]
-        note = f"{printable(rule.what)}: {rule.instead}"
-        if not places or (rule.is_doubt and not is_reviewed):
+    for rule in lost_rules:
+        # Each item has the route conditions for some of the requests to which the rule applied.
+        scopes = [
+            affected.conditions for affected in rule.places() if isinstance(affected, Requests)
+        ]
+        advice = f"{printable(rule.what)}: {rule.instead}"
+        if not scopes or (rule.is_doubt and not is_reviewed):
+            # Just warn if no requests are affected or, on a node, if the directive might not be an
+            # access rule at all.
             draft.notes.add(rule.place, rule.what, rule.instead)
-        elif not is_reviewed and all("path" in each or "path_regex" in each for each in places):
+        elif not is_reviewed and all("path" in scope or "path_regex" in scope for scope in scopes):
+            # The rule applied only to certain paths, as a `rewrite` does. Refuse these paths,
+            # rather than reject the Ingress and with it the whole host.
             draft.lost.append(rule)
-            if name != SERVER or not all("path" in each for each in places):
+            # `location_rewrites` can copy a `server-snippet`'s refusal of plain paths to rewritten
+            # paths. For other rules, it has to check whether a rewrite might get around them.
+            if name != SERVER or not all("path" in scope for scope in scopes):
                 subject = f"meshlb cannot enforce {name}"
-                asked.confined = Finding(subject, note, is_access_rule=True, line=rule.place.line)
+                asked.confined = Finding(subject, advice, is_access_rule=True, line=rule.place.line)
         else:
-            tables = [
-                {key: each[key] for key in each if key not in _NOT_IN_ALSO} for each in places
+            conditions = [
+                {key: scope[key] for key in scope if key not in _NOT_IN_ALSO} for scope in scopes
             ]
             yield Finding(
-                name, note, is_access_rule=True, line=rule.place.line, where=json.dumps(tables)
+                name,
+                advice,
+                is_access_rule=True,
+                line=rule.place.line,
+                where=json.dumps(conditions),
             )
-    close_places(draft)
-    for place, note, is_access_rule in draft.notes.each():
-        yield Finding(name, note, is_access_rule=is_access_rule, line=place.line)
+
+    close_places(draft)  # Adds the refusing routes for the rules that are in `draft.lost` again.
+    for position, advice, is_access_rule in draft.notes.each():
+        yield Finding(name, advice, is_access_rule=is_access_rule, line=position.line)
 
 
 def directives_in(text: str) -> Sequence[Directive]:
     """Return the directives of a snippet; none if it cannot be read."""
-    if _has_include(text):
+    if _has_include(text):  # The reader must not open files of the node.
         return ()
     try:
         return Files(Draft(is_part=True).notes).read(text, SourceLine(SERVER, 1))
@@ -200,50 +242,78 @@ def directives_in(text: str) -> Sequence[Directive]:
 def rewrites_in(text: str) -> Sequence[Directive]:
     """Return the rewrites of a `server-snippet` that `server_rewrites` translates.
 
-    There are none if other directives, whose order would matter, run before a location is chosen.
+    Before it chooses a location, nginx runs the directives `rewrite`, `if`, `return` and `break` in
+    order. Nothing is returned unless all of these are rewrites that merely change the path.
     """
-    found = directives_in(text)
-    early = [each for each in found if each.name in ("rewrite", "if", "return", "break")]
-    change_paths = all(
-        each.name == "rewrite"
-        and "".join(each.words[1:2]).startswith("/")
-        and each.words[2:] in ((), ("last",), ("break",))
-        for each in early
+    directives = directives_in(text)
+    early_directives = [
+        directive
+        for directive in directives
+        if directive.name in ("rewrite", "if", "return", "break")
+    ]
+    # The words of a rewrite are its regex, its replacement and an optional flag.
+    all_change_path = all(
+        directive.name == "rewrite"
+        and "".join(directive.words[1:2]).startswith("/")
+        and directive.words[2:] in ((), ("last",), ("break",))
+        for directive in early_directives
     )
-    return early if change_paths and len(early) <= SERVER_REWRITES_MAX else ()
+    return (
+        early_directives if all_change_path and len(early_directives) <= SERVER_REWRITES_MAX else ()
+    )
 
 
 def _variables(name: str, ingress: HostIngress) -> Mapping[str, str]:
     """Return the variables that ingress-nginx sets in a location, if all paths agree on them."""
     if name != LOCATION:
         return {}
-    found = {"namespace": ingress.name.namespace, "ingress_name": ingress.name.name}
+    variables = {"namespace": ingress.name.namespace, "ingress_name": ingress.name.name}
     services = {*services_in(ingress.spec)}
     for index, variable in enumerate(("service_name", "service_port")):
-        if len(values := {each[index] for each in services}) == 1:
-            found[variable] = values.pop()
+        if len(values := {service_port[index] for service_port in services}) == 1:
+            variables[variable] = values.pop()
     if len(services) == 1:
-        found["proxy_upstream_name"] = "-".join((ingress.name.namespace, *services.pop()))
-    return {variable: value for variable, value in found.items() if _is_word(value)}
+        variables["proxy_upstream_name"] = "-".join((ingress.name.namespace, *services.pop()))
+    # The values are pasted into nginx configuration text, so only plain words are safe.
+    return {variable: value for variable, value in variables.items() if _is_word(value)}
 
 
 def _read(name: str, text: str, scheme: str, variables: Mapping[str, str]) -> Draft:
-    from meshlb.foreign_config.nginx import http as nginx  # Few nodes need it.
+    """Wrap a snippet in a `server` block, and convert it with the importer's reader for nginx.
+
+    Args:
+        name: the snippet's annotation.
+        variables: the values of the nginx variables that ingress-nginx would have set.
+
+    Raises:
+        UnreadableError: the snippet is malformed, or has a directive that is not allowed in it.
+    """
+    from meshlb.foreign_config.nginx import http as nginx  # Imported late: few nodes need it.
 
     if _has_include(text):
         raise UnreadableError("it may include files that only the old controller has")
-    if "proxy_pass" not in text:  # Otherwise the reader would name the stand-in for the pods.
+    if "proxy_pass" not in text:  # Otherwise `$proxy_host` would be the name of the placeholder.
         text = re.sub(r"(\$\{?)proxy_host\b", r"\1proxy_upstream_name", text)
+
     draft = Draft(is_part=True)
     start = SourceLine(name, 1)
-    found = Files(draft.notes).read(text, start)  # Its braces must not close the blocks around it.
-    if any(each.name == "ssl_verify_client" and each.value.lower() == "on" for each in found):
+    # Parse the snippet alone first, so that its braces cannot close the blocks around it.
+    directives = Files(draft.notes).read(text, start)
+    if any(
+        directive.name == "ssl_verify_client" and directive.value.lower() == "on"
+        for directive in directives
+    ):
         raise UnreadableError("a snippet cannot ask for client certificates; use `auth-tls-secret`")
+
     before, after = _FRAMES[name]
-    before += "".join(f"set ${each} {variables[each]}; " for each in variables if each in text)
-    # The reader fills undefined variables in capitals from the node's environment.
-    defined = "".join(f" set ${each};" for each in sorted(set(_in_capitals(text))))
-    nginx.read(f"{_SERVER}{_LISTEN[scheme]}{before}{text}\n{after}\n#{defined}", start, draft)
+    before += "".join(
+        f"set ${variable} {variables[variable]}; " for variable in variables if variable in text
+    )
+    # The reader fills undefined variables in capitals from the node's environment. To prevent that,
+    # a final comment line makes them look defined.
+    definitions = "".join(f" set ${variable};" for variable in sorted(set(_in_capitals(text))))
+    nginx.read(f"{_SERVER}{_LISTEN[scheme]}{before}{text}\n{after}\n#{definitions}", start, draft)
+
     for listener in draft.listeners:  # Otherwise `finish` would open the files of the certificates.
         listener.options.pop("tls", None)
         listener.certificates.clear()
@@ -255,93 +325,127 @@ def _leads_to_pods(route: Options) -> bool:
     return route.get("pool") == _PODS
 
 
-def split_at_pods(snippet: list[Options]) -> tuple[list[Options], list[Options]]:
-    """Split a `server-snippet`'s routes just before the first one that leads to the pods."""
-    first = next((n for n, route in enumerate(snippet) if _leads_to_pods(route)), len(snippet))
-    return snippet[:first], snippet[first:]
+def split_at_pods(routes: list[Options]) -> tuple[list[Options], list[Options]]:
+    """Split a `server-snippet`'s routes just before the first one that leads to the pods.
+
+    The first half stands on its own, whereas the second is merged into each location of the host.
+    """
+    first = next(
+        (index for index, route in enumerate(routes) if _leads_to_pods(route)), len(routes)
+    )
+    return routes[:first], routes[first:]
 
 
 def preceding(routes: Sequence[Options], location: Location) -> set[int]:
-    """Return the positions of those routes of a `server-snippet` that come before a location."""
-    found: set[int] = set()
-    for at, route in reversed(list(enumerate(routes))):
-        # No route may overtake an earlier refusal, which may be what protects it.
-        if _precedes(route, location) or (found and "refuse" in route):
-            found.add(at)
-    return found
+    """Return the indexes of those routes of a `server-snippet` that come before a location."""
+    indexes: set[int] = set()
+    for index, route in reversed(list(enumerate(routes))):
+        # No route may overtake an earlier refusal, which may be what protects it. So once a route
+        # is chosen, all refusals before it are chosen too.
+        if _precedes(route, location) or (indexes and "refuse" in route):
+            indexes.add(index)
+    return indexes
 
 
 def _precedes(route: Options, location: Location) -> bool:
-    """Return whether a route comes first. An exact or longer path beats a prefix, as in nginx."""
-    prefix = route.get("path", "").rstrip("*")
-    text = location.path.text
+    """Return whether a `server-snippet`'s route is tried before a location of an Ingress.
+
+    As in nginx, a location with an exact or longer path wins over a route for a prefix.
+    """
+    route_prefix = route.get("path", "").rstrip("*")
+    path_text = location.path.text
     match = location.match
-    if not prefix.startswith("/") or route.get("exact"):
-        return True
+    if not route_prefix.startswith("/") or route.get("exact"):
+        return True  # The route is not for a prefix.
     if match.get("exact"):
         return False
     if "refuse" not in route:
-        return len(prefix) >= len(text)
-    # A long pattern may match much, so only its plain beginning can make an exception.
-    beginning = match["path"].partition("*")[0] if "path" in match else plain_beginning(text)
-    return bool("*" in prefix or prefix.lower().startswith(beginning.lower()))
+        return len(route_prefix) >= len(path_text)
+
+    # A long pattern may still match many paths, so only its literal prefix counts when it would
+    # make an exception to a refusal.
+    location_prefix = (
+        match["path"].partition("*")[0] if "path" in match else plain_beginning(path_text)
+    )
+    return bool("*" in route_prefix or route_prefix.lower().startswith(location_prefix.lower()))
 
 
 def overlaps(route: Options, location: Location) -> bool:
-    """Return whether the prefix of a route and a location may match the same path."""
-    text = location.path.text
-    prefix = unquote(route["path"]).lower()
+    """Return whether a route for a prefix and a location may match the same path.
+
+    Case and percent-encoding are ignored, so that no other spelling gets around a refusal.
+    """
+    path_text = location.path.text
+    route_prefix = unquote(route["path"]).lower()
     if "path_regex" in location.match:
-        is_unclear = "|" in text and any(each in text for each in _RARE_QUOTING)
-        path = "/" if is_unclear else plain_beginning(text).lower()
+        may_hide_alternative = "|" in path_text and any(
+            quoting in path_text for quoting in _RARE_QUOTING
+        )
+        location_prefix = "/" if may_hide_alternative else plain_beginning(path_text).lower()
     else:
-        path = unquote(compared_path(location.match.get("path", "/").encode())).lower()
-    return path.startswith(prefix.partition("*")[0]) or (
-        not location.match.get("exact") and prefix.startswith(path)
+        location_prefix = unquote(compared_path(location.match.get("path", "/").encode())).lower()
+    return location_prefix.startswith(route_prefix.partition("*")[0]) or (
+        not location.match.get("exact") and route_prefix.startswith(location_prefix)
     )
 
 
 def hides(route: Options, path: str) -> bool:
     """Return whether a `server-snippet` route matches by path, and would capture `path`."""
+    # A wildcard pattern (a `*` before the end) does not count. The default `**/` is such a pattern,
+    # so a route without a path does not count either.
     is_by_path = "path_regex" in route or "*" not in route.get("path", "**/")[:-1]
     return is_by_path and route.keys().isdisjoint(("also", "unless")) and matches(route, path)
 
 
 def combined(
-    name: str, snippet: Iterable[Options], own: Sequence[Options], login: Options
+    name: str, snippet_routes: Iterable[Options], ingress_routes: Sequence[Options], login: Options
 ) -> list[Options]:
-    """Return the routes of a snippet, with `own` in place of those that lead to the pods.
+    """Return a snippet's routes, with `ingress_routes` in place of each route to the pods.
 
-    The first refusals of `own` come before all of them, and its `login` also applies if the snippet
-    names another backend.
+    The refusals at the start of `ingress_routes` come before all routes of the snippet.
+
+    Args:
+        name: the snippet's annotation.
+        ingress_routes: the routes that the Ingress has at one path without this snippet.
+        login: the Ingress's login, which also applies if the snippet names another backend.
 
     Raises:
-        RejectedError: both set the same option.
+        RejectedError: the snippet and the Ingress set the same option differently.
     """
-    routes = list(takewhile(lambda each: "pool" not in each, own[:-1]))
-    rest = own[len(routes) :]
-    for route in snippet:
+    routes = list(takewhile(lambda route: "pool" not in route, ingress_routes[:-1]))
+    remaining = ingress_routes[len(routes) :]
+    for route in snippet_routes:
         if _leads_to_pods(route):
-            added = {option: value for option, value in route.items() if option != "pool"}
-            routes += [_merged(name, added, each) if "pool" in each else each for each in rest]
+            snippet_options = {option: value for option, value in route.items() if option != "pool"}
+            routes += [
+                _merged(name, snippet_options, original) if "pool" in original else original
+                for original in remaining
+            ]
         else:
             routes.append(_merged(name, route, login) if "pool" in route else route)
     return routes
 
 
 def within(match: Options, route: Options) -> Options | None:
-    """Return a route for the path of `match`; None if a snippet has limited it to other paths."""
+    """Return `route`, limited to the paths of `match`; None if it is only for other paths.
+
+    The route may have a path condition of its own, from a snippet. If the two conditions cannot be
+    combined, raise `RejectedError`.
+    """
     if not match or route.keys().isdisjoint(_PATH_OPTIONS):
         return {**match, **route}
     if "path_regex" in route and not ("path_regex" in match and "rewrite" in route):
-        return with_condition(route, match)  # Its groups are those of the snippet.
-    text = route.get("path", "")
-    own = match.get("path", "*")
-    if "*" not in own and not match.get("exact") and text.startswith("/"):
-        if f"{text}/".startswith(f"{own}/"):
-            return route
-        if not f"{own}/".startswith(text.partition("*")[0]):
-            return None
+        # The snippet's regex stays the route's own, so that `{1}` still refers to its groups.
+        return with_condition(route, match)
+
+    route_path = route.get("path", "")
+    location_path = match.get("path", "*")
+    is_plain_prefix = "*" not in location_path and not match.get("exact")
+    if is_plain_prefix and route_path.startswith("/"):
+        if f"{route_path}/".startswith(f"{location_path}/"):
+            return route  # Its path is already within the location.
+        if not f"{location_path}/".startswith(route_path.partition("*")[0]):
+            return None  # The two paths do not overlap.
     raise RejectedError(LOCATION, "has a condition on the path, which only works for the path /")
 
 
@@ -350,15 +454,22 @@ def with_condition(route: Options, condition: Options) -> Options:
     return {**route, "also": [*route.get("also", ()), condition]}
 
 
-def _merged(name: str, added: Options, own: Options) -> Options:
-    merged = {**own, **added}
-    for option in added.keys() & own.keys():
+def _merged(name: str, snippet_options: Options, ingress_options: Options) -> Options:
+    """Return a route with the options of both the snippet `name` and the Ingress.
+
+    Their headers are combined, and the snippet's buffering options win. Any other conflict raises
+    `RejectedError`.
+    """
+    merged = {**ingress_options, **snippet_options}
+    for option in snippet_options.keys() & ingress_options.keys():
         if option == "headers":
-            merged[option] = {**own[option], **added[option]}
-            for action in added[option].keys() & own[option].keys():
-                old, new = own[option][action], added[option][action]
+            merged[option] = {**ingress_options[option], **snippet_options[option]}
+            # An action is a dict, such as `set_request`, or a list, such as `remove_request`.
+            for action in snippet_options[option].keys() & ingress_options[option].keys():
+                old = ingress_options[option][action]
+                new = snippet_options[option][action]
                 merged[option][action] = old | new if isinstance(old, dict) else old + new
-        elif added[option] != own[option] and option not in BUFFERS.values():
+        elif snippet_options[option] != ingress_options[option] and option not in BUFFERS.values():
             raise RejectedError(name, f"needs `{option}` of a route, as another annotation does")
     if "auth" in merged and "users_file" in merged:
         raise RejectedError(name, "a route can ask for only one login")
